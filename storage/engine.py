@@ -53,7 +53,7 @@ class StorageBatch(msgspec.Struct, gc=False):
 MEMBERS_CHANGED_METADATA = "members_changed"
 """The name of the metadata entry that records that the cluster's membership has changed.
 
-Writing this entry raises the schema version, so releases that assume fixed membership reject the data directory.
+Writing this entry raises the schema version from 4 to 5.
 """
 
 OUTBOX_METADATA = "outbox/"

@@ -33,8 +33,8 @@ class Ancestry(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     The result of an atomic operation can have a newer version than a weak write that the operation never saw. Comparing
     only those two versions would discard the weak write. The weak write is therefore also compared with the versions in
     this struct. If the weak write is newer than the writes that the result was computed from, it must still be applied
-    (see cluster/model/changes.py). Older releases drop this struct, and the only effect is that more weak writes count
-    as overwritten.
+    (see cluster/model/changes.py). A stored record may lack this struct, and the only effect is that more weak writes
+    count as overwritten.
     """
 
     value_version: Ballot

@@ -29,10 +29,7 @@ class FileChange(Struct, frozen=True, array_like=True):
     version: int
     value: bytes | None = None
     erased_checksum: int | None = None
-    """If an erasure has removed the value, the checksum that the entry had before, which cursors may still contain.
-
-    Older releases ignore this field, and treat the value as too large for the log.
-    """
+    """If an erasure has removed the value, the checksum that the entry had before, which cursors may still contain."""
 
 
 ChangeCursor = tuple[int, int]

@@ -1,6 +1,6 @@
 """The running sums of keys and bytes under each prefix with a quota. Their tables exist only while there is a quota.
 
-Triggers keep the sums, so they stay right when an older release writes the file. SQL cannot read a history, so a
+Triggers keep the sums, so they stay right whichever statement changes a row. SQL cannot read a history, so a
 trigger only marks a changed one as due, and the caller supplies its size.
 """
 

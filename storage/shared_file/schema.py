@@ -58,7 +58,7 @@ _MAY_BE_HELD_LOCK = (
 )
 """Selects all locks but those whose MessagePack has a 64-bit fencing token, the permits and an empty list of grants."""
 INDEX_HELD_LOCKS = f"CREATE INDEX IF NOT EXISTS held_locks ON registers (key) WHERE {_MAY_BE_HELD_LOCK}"
-"""SQLite also maintains this index for older releases, which would not update a table."""
+"""An index, unlike a table, stays right even if a client that does not know it writes the file."""
 
 TABLES = (
     """CREATE TABLE entries (

@@ -284,7 +284,7 @@ class WriteTransaction(ReadTransaction):
         self._connection.execute(schema.DROP_REGISTER, (key,))
 
     def index_held_locks(self) -> None:
-        """Add the index for held_locks(), which a file lacks if an older release has created it."""
+        """Add the index for held_locks(), which an existing file may lack."""
         self._connection.execute(schema.INDEX_HELD_LOCKS)
 
     @property

@@ -21,7 +21,7 @@ from kvstore.storage.fsync import sync_directory
 from kvstore.storage.sqlite.integrity import directory_checksum, matches_checksum
 
 COUNT_FILE_METADATA = "has_commit_count"
-"""The name of the metadata entry that says that this database has had the file. Older releases do not create it."""
+"""The name of the metadata entry that says that this database has had the file. Without it, the file is optional."""
 _LAYOUT = Struct("<32sqI")
 """The data directory's incarnation, the commit count, and the checksum of both."""
 

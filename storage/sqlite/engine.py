@@ -135,11 +135,6 @@ class SqliteEngine:
     def recent_read_error(self) -> str | None:
         return self._reader.recent_read_error if self._reader else None
 
-    @property
-    def legacy_indexes_reason(self) -> str | None:
-        """The reason why `open` could not replace an older release's slower indexes, or None if they are current."""
-        return self._writer.legacy_indexes_reason
-
     @staticmethod
     def set_aside(directory: Path) -> Path:
         """Rename a corrupt database so that a new one can be created, and return its new path."""
@@ -166,7 +161,6 @@ class SqliteEngine:
             if not self._journal.is_empty:
                 self._flusher.start_idle_timer()
             self._reader = await SqliteReader.open(self._directory.database, self._reader_cache_bytes, self._thread)
-            self._reader.has_legacy_indexes = self.legacy_indexes_reason is not None
         except sqlite3.Error as error:
             await self.close()
             error_type = DataDirectoryCorrupt if is_malformed(error) else DataDirectoryUnusable

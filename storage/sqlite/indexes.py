@@ -7,8 +7,6 @@ transaction on few pages:
     records_by_place   (shard, hash). Rows that are inserted at about the same time share a shard.
     records_to_purge   (hash bucket, purge time, hash). New entries go to the end of their bucket, and garbage
                        collection reads only the entries that are old enough.
-
-legacy_indexes.py handles the databases of older releases, which have other indexes.
 """
 
 from __future__ import annotations
@@ -35,8 +33,8 @@ MAY_BE_PURGED = "(value IS NULL OR expires_at_ms > 0)"
 """The SQL condition for rows that garbage collection may purge: tombstones, values with a TTL, and rows without a
 record.
 
-A query must repeat this exact text, or SQLite does not use the partial index. The queries of older releases contain it
-too, so it must not change.
+A query must repeat this exact text, or SQLite does not use the partial index. It is part of the stored index
+definition, so it must not change.
 """
 
 
@@ -68,8 +66,7 @@ PLANNER_STATISTICS = (
 )
 """Statements that tell SQLite's query planner that there are few shards.
 
-The queries of older releases do not name the shard. With these statistics, SQLite searches each shard for them (a
-skip-scan) instead of reading the whole index.
+Stored databases have these statistics, so a new one needs them too to get the same query plans.
 """
 
 IN_ANY_SHARD = f"shard IN ({', '.join(map(str, range(SHARDS)))}) AND "
@@ -100,15 +97,8 @@ HAS_SAME_PURGE_TIME = (
 RESET_INVALID_SHARD = f"UPDATE records SET shard = 0 WHERE rowid = ? AND NOT coalesce(shard & {SHARDS - 1} = shard, 0)"
 
 
-def has_column(connection: sqlite3.Connection, name: str) -> bool:
-    """Return True if the records table has this column. Those of older releases lack the last two columns."""
-    return any(column[1] == name for column in connection.execute("PRAGMA table_info(records)"))
-
-
 def create_indexes(connection: sqlite3.Connection) -> None:
-    """Add the `shard` column and create or replace the indexes, as part of the caller's transaction."""
-    if not has_column(connection, "shard"):
-        connection.execute(f"ALTER TABLE records ADD COLUMN {SHARD_COLUMN}")
+    """Create or replace the indexes, as part of the caller's transaction."""
     for name in INDEXES:
         connection.execute(f"DROP INDEX IF EXISTS {name}")
     for statement in (*INDEXES.values(), *PLANNER_STATISTICS):

@@ -56,13 +56,13 @@ _HINT_COLUMN_COUNT = 4
 
 
 class _ExtraFields(msgspec.Struct, array_like=True, gc=False):
-    """The record fields that older releases do not know. They share one column, whose stored name is `history`."""
+    """The optional fields of a record. They share one column, whose stored name is `history`."""
 
     ballot: int
     """The ballot of the record for which the column was written.
 
-    An older release replaces a record without updating that column. If the ballots differ, the column is therefore
-    stale.
+    A stored row can have a column that is left from an earlier record, because 0.1.0 did not update it. The ballots
+    then differ, and the column is ignored.
     """
     ancestry: Ancestry | None = None
     requests: RequestLog | None = None

@@ -16,13 +16,13 @@ Some stored names differ from the terms in the code: `origin` is the version, `s
 `history` holds a record's ancestry and request log, `kept_aside` holds displaced writes, `facts` holds node metadata,
 and `folder` describes the data directory.
 
-A node adds the column `history` without changing the schema version, so that it can still be downgraded. An older
-release replaces a record without updating that column, which therefore names the ballot that it describes.
+migrations.py converts a stored database to this layout when it is opened.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import sqlite3
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -35,24 +35,18 @@ from kvstore.storage.sqlite.indexes import (
     IS_DUE_FOR_PURGE,
     MAY_BE_PURGED,
     PURGE_TIME,
+    SHARD_COLUMN,
 )
 
 SCHEMA_VERSION = 4
-"""The schema version of a new database. It is stored in PRAGMA user_version."""
+"""The schema version of a new database, and the lowest that any release has written. It is in PRAGMA user_version."""
 
 MEMBERS_CHANGED_VERSION = 5
 """The schema version of a database after the cluster's first membership change.
 
-The tables are those of version 4, but they contain metadata that older releases would misread.
+The tables are those of version 4, but the metadata describes a changed membership.
 
 This is the highest version that this release understands, so it rejects newer databases.
-"""
-
-OLDEST_VERSION = 2
-"""The oldest schema version that can be upgraded.
-
-Version 2 has no state journal and version 3 has an older journal format; both are upgraded when opened. Version 1 is
-rejected, because it assigned keys to partitions differently and its rows would be on the wrong nodes.
 """
 
 APPLICATION_ID = 0x6B767331
@@ -107,11 +101,6 @@ _RECORD_COLUMNS = """
     checksum       INTEGER NOT NULL,
     value          BLOB"""
 
-STATE_JOURNAL = """CREATE TABLE state_journal (
-    slot  INTEGER PRIMARY KEY,
-    entry BLOB    NOT NULL
-)"""
-
 TABLES = (
     f"""CREATE TABLE records (
     key            BLOB    PRIMARY KEY NOT NULL,
@@ -140,7 +129,10 @@ TABLES = (
     changes         BLOB    NOT NULL,
     checksum        INTEGER NOT NULL
 )""",
-    STATE_JOURNAL,
+    """CREATE TABLE state_journal (
+    slot  INTEGER PRIMARY KEY,
+    entry BLOB    NOT NULL
+)""",
     """CREATE TABLE facts (
     name     TEXT    PRIMARY KEY NOT NULL,
     value    BLOB    NOT NULL,
@@ -157,13 +149,14 @@ TABLES = (
 EXTRA_FIELDS = "history"
 """The stored name of the column with a record's ancestry and request log. It does not hold a key's old values."""
 EXTRA_FIELDS_COLUMN = f"{EXTRA_FIELDS} BLOB"
-ADD_EXTRA_FIELDS_COLUMN = f"ALTER TABLE records ADD COLUMN {EXTRA_FIELDS_COLUMN}"
-"""The statement that adds the column for the extra fields when a new or old database without it is opened.
-
-The schema version stays the same. Older releases name the columns that they use, so they ignore this one and a node can
-still be downgraded (see _ExtraFields in rows.py).
-"""
 VALUE_AND_EXTRA_FIELDS = f"value, {EXTRA_FIELDS}"
+ADDED_COLUMNS = (EXTRA_FIELDS_COLUMN, SHARD_COLUMN)
+"""The last columns of `records`. ALTER TABLE adds them, so new and migrated databases store the same definition."""
+
+
+def add_columns(connection: sqlite3.Connection, columns: Iterable[str]) -> None:
+    for column in columns:
+        connection.execute(f"ALTER TABLE records ADD COLUMN {column}")
 
 
 class PragmaSetting(NamedTuple):
@@ -248,17 +241,14 @@ def multi_row_statements(sizes: Mapping[int, str], rows: Sequence[Sequence[Any]]
             start += size
 
 
-def upsert_records(rows: int, *, has_shard: bool = True) -> str:
+def upsert_records(rows: int) -> str:
     """Return SQL that writes `rows` records with one statement, which releases the GIL only once.
 
-    With `has_shard`, the first parameter is the shard of all inserted rows. The other parameters are those of
+    The first parameter is the shard of all inserted rows. The other parameters are those of
     rows.upsert_parameters, in which 0 stands for NULL. An update changes neither the key hash nor the shard.
     """
-    columns = list(_UPSERTED_COLUMNS)
-    values = ["nullif(?, 0)" if column in ("fences", EXTRA_FIELDS) else "?" for column in columns]
-    if has_shard:
-        columns.insert(0, "shard")
-        values.insert(0, "?1")
+    columns = ["shard", *_UPSERTED_COLUMNS]
+    values = ["?1", *("nullif(?, 0)" if column in ("fences", EXTRA_FIELDS) else "?" for column in _UPSERTED_COLUMNS)]
     all_values = ", ".join([f"({', '.join(values)})"] * rows)
     on_conflict = _on_conflict("key", _UPSERTED_COLUMNS[1:-1])
     return f"INSERT INTO records ({', '.join(columns)}) VALUES {all_values} {on_conflict}"
@@ -423,7 +413,6 @@ SELECT_STATE_JOURNAL = "SELECT slot, entry FROM state_journal ORDER BY slot"
 SELECT_JOURNAL_ENTRY = "SELECT entry FROM state_journal WHERE slot = ?"
 WRITE_JOURNAL_ENTRY = upsert("state_journal", ("slot", "entry"), ("entry",))
 CLEAR_STATE_JOURNAL = "DELETE FROM state_journal"
-SELECT_VERSION_3_JOURNAL = "SELECT number, content, checksum FROM state_journal ORDER BY number"
 
 DROP_DISPLACED = "DELETE FROM kept_aside WHERE key = ? AND origin = ?"
 SET_METADATA = "INSERT OR REPLACE INTO facts (name, value, checksum) VALUES (?, ?, ?)"

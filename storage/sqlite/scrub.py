@@ -31,8 +31,7 @@ from kvstore.storage.engine import (
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_disk_full, is_malformed
-from kvstore.storage.sqlite.indexes import RESET_INVALID_SHARD, has_column
-from kvstore.storage.sqlite.legacy_indexes import for_legacy_indexes, has_legacy_indexes
+from kvstore.storage.sqlite.indexes import RESET_INVALID_SHARD
 from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, hint_of, state_of
 
@@ -294,9 +293,8 @@ def repair_rows(
 
 def _recheck_row(connection: sqlite3.Connection, rowid: int) -> list[_CheckedRow]:
     """Return a list with the row if it is still corrupt, or an empty list if it has been rewritten or deleted."""
-    sql = for_legacy_indexes(schema.SCRUB_RECORD) if has_legacy_indexes(connection) else schema.SCRUB_RECORD
     try:
-        rows = connection.execute(sql, (rowid,)).fetchall()
+        rows = connection.execute(schema.SCRUB_RECORD, (rowid,)).fetchall()
     except sqlite3.DatabaseError as error:
         if not is_corruption(error):
             raise
@@ -321,8 +319,7 @@ def _delete_and_reindex(connection: sqlite3.Connection, corrupt: Sequence[_Check
         connection.executemany(schema.DELETE_WITHOUT_INDEXES, [(checked.rowid,) for checked in to_delete])
     connection.execute("REINDEX records")
     connection.executemany(schema.SET_KEY_HASH, new_hashes)
-    if has_column(connection, "shard"):
-        connection.executemany(RESET_INVALID_SHARD, [(rowid,) for rowid in kept])
+    connection.executemany(RESET_INVALID_SHARD, [(rowid,) for rowid in kept])
     if any(not isinstance(size := checked.row[SIZE], int) or size >= OVERFLOW_BYTES_MIN for checked in to_delete):
         # If a row's overflow pointer was corrupt, deleting the row has freed pages that belong to other rows.
         result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]

@@ -261,10 +261,6 @@ class MemoryEngine:
         return self._leaves
 
     @property
-    def legacy_indexes_reason(self) -> str | None:
-        return None
-
-    @property
     def recent_read_error(self) -> str | None:
         return None
 

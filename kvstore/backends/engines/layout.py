@@ -4,7 +4,7 @@ The application's keys and values are stored unchanged, so other programs can us
 JSON under the reserved prefix `__kvstore/`.
 
 A value's metadata is valid only while it has the same revision as the value. A program that overwrites the value
-without the metadata therefore invalidates the metadata. Any change to this layout that older clients would misread
+without the metadata therefore invalidates the metadata. Any change to this layout that running clients would misread
 needs a new version in layout_version.py.
 """
 
@@ -67,7 +67,7 @@ NO_METADATA = ValueMetadata()
 
 class StoredLock(LockState, frozen=True):
     is_indexed: bool = False
-    """False if an older release has made the last grant. It skips this field, and writes no key under HELD."""
+    """False if the last grant was stored without this field. Such a grant has no key under HELD."""
 
 
 class Retired(msgspec.Struct, frozen=True):

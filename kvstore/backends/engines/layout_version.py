@@ -1,6 +1,6 @@
 """Checks and records the version of the key layout (layout.py) that an engine's data uses.
 
-A store without the version key has version 1, because the first release did not write that key.
+A store without the version key has version 1.
 """
 
 from __future__ import annotations

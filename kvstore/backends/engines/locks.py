@@ -95,7 +95,7 @@ async def list_held_locks(call: EngineCall, prefix: bytes) -> list[LockInfo]:
 
 
 async def _read_possibly_held(call: EngineCall, prefix: bytes) -> Iterable[LockSnapshot]:
-    """Read the locks in the index. Read all locks if they are few, or if the first ones show an older release."""
+    """Read the locks in the index. Read all locks if they are few, or if one of the first is not indexed."""
     first, end = layout.key_range(prefix)
     page = await call.retry(call.engine.scan, first, end, UNINDEXED_KEYS_MAX)
     if page.next is None:

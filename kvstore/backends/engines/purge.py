@@ -51,7 +51,7 @@ class Purge:
         await self._delete(covered, revision)
 
     async def _index_holders(self, claims: Sequence[Cell]) -> None:
-        """Add the holders that use an older release to the index of held locks."""
+        """Add the holders that are missing from the index of held locks."""
         leases = {layout.held_key(claim.key): claim.lease for claim in claims}
         indexed = await self._read(leases)
         await self._commit([(0, Write(key, b"", lease)) for key, lease in leases.items() if key not in indexed])

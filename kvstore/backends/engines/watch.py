@@ -2,7 +2,7 @@
 
 An event id has the form `rREVISION[.KEY]-PREFIX-FINGERPRINT`. KEY is a digest of the event's key, and is present if
 more events of the same revision follow. The last two parts let a resumed watch detect that the engine was restored (see
-restore_detection.py). Ids from earlier releases lack those parts, and are accepted without the check.
+restore_detection.py). A saved id that lacks those parts is accepted without the check.
 """
 
 from __future__ import annotations

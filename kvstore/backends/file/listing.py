@@ -84,7 +84,7 @@ def delete_page(
 ) -> list[int | str | None]:
     """Delete the next keys of a range. Return the number deleted, and the `after` of the next page.
 
-    With `is_repeatable`, a page without history has the same size in every release, as an idempotency key requires.
+    With `is_repeatable`, a page without history has the same size in every attempt, as an idempotency key requires.
     """
     policies = read_policies(file)
     has_history = policies.table.has_history_under(prefix)

@@ -44,7 +44,7 @@ class LockMetadata(msgspec.Struct, frozen=True, array_like=True):
     queue: tuple[QueuedWaiter, ...] = ()
     """The waiters, in order of arrival."""
     changed_ms: int = 0
-    """The Unix time of the last grant, renewal or release, or 0 if an older release has written the row."""
+    """The Unix time of the last grant, renewal or release, or 0 if the row was stored without this field."""
 
     def lease_starts_ms(self) -> Mapping[GrantId, int]:
         """Return the start time of each lock holder's lease, keyed by its fencing token and number of renewals."""

@@ -1,7 +1,7 @@
 """Follows an election in a shared file by polling.
 
 The change log has the leaders between two polls. The lock's row adds what is not logged: a lease that has run out, and
-the changes that an older release has made.
+a leader that was stored without a log entry.
 """
 
 from __future__ import annotations

@@ -37,7 +37,7 @@ def check_quotas(
 def read_usage(
     file: ReadTransaction, policies: FilePolicies, prefixes: Iterable[bytes], now_ms: int
 ) -> dict[bytes, Usage]:
-    """Return the usage of these quotas. After a restore by an older release, it is missing until the next write."""
+    """Return the usage of these quotas. If the file has no sums for a quota, it is missing until the next write."""
     counted_prefixes = file.quota_sums.prefixes() & policies.quotas.keys() & set(prefixes)
     usage = {prefix: _live_usage(file, prefix, now_ms) for prefix in counted_prefixes}
     for name, counted in file.quota_sums.due_histories(now_ms) if usage else ():

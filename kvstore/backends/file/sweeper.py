@@ -1,6 +1,6 @@
 """Removes unused locks, the fencing tokens of deleted keys, and whatever has expired from a shared file.
 
-A sweep visits all rows, so it also finds those of older releases. Each write takes one step of it, in its own
+A sweep visits all rows, so it also finds those that no index lists. Each write takes one step of it, in its own
 transaction. The file stores how far the sweep has come, so even processes that write only once complete it.
 """
 

@@ -80,8 +80,6 @@ class NodeDatabase:
             raise
         if (usage := self.engine.disk_usage()).set_aside:
             log.warning("the data directory holds corrupt files that were set aside", advice=usage.describe_set_aside())
-        if (reason := self.engine.legacy_indexes_reason) is not None:
-            log.warning("cannot upgrade the database's indexes; writes are slower until a restart can", reason=reason)
 
     async def _open_or_replace(self, check: DatabaseCheck | None) -> None:
         """Open the database. It counts as corrupt only if that fails repeatedly while its files can be read."""

@@ -25,6 +25,7 @@ from kvstore.storage.sqlite.checking.files import (
     open_read_only,
 )
 from kvstore.storage.sqlite.checking.findings import CorruptionFinding, StoragePart
+from kvstore.storage.sqlite.checking.unmigrated import UNSHARDED_INDEXES, query_adapter
 from kvstore.storage.sqlite.commit_count import CommitCount, describe_lost_commits, read_commit_count
 from kvstore.storage.sqlite.data_directory import (
     COMMIT_COUNT_NAME,
@@ -41,11 +42,9 @@ from kvstore.storage.sqlite.integrity import (
     directory_checksum,
     matches_checksum,
     metadata_checksum,
-    verified_blobs,
 )
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.replay import read_slots, replay
-from kvstore.storage.sqlite.legacy_indexes import LEGACY_INDEXES, for_legacy_indexes, has_legacy_indexes
 from kvstore.storage.sqlite.open_files import OpenFiles
 from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.rows import SqlRow
@@ -63,8 +62,11 @@ STEP_ROWS = 256
 """The number of rows that are checked between two progress reports."""
 PROGRESS_INSTRUCTIONS = 100_000
 """The number of SQLite instructions between two progress reports, which take a few milliseconds."""
-OTHER_VERSIONS = (1, *range(schema.MEMBERS_CHANGED_VERSION + 1, schema.MEMBERS_CHANGED_VERSION + 6))
-"""Schema versions that older or newer releases may have written. Any other unknown version counts as corruption."""
+OTHER_VERSIONS = (
+    *range(1, schema.SCHEMA_VERSION),
+    *range(schema.MEMBERS_CHANGED_VERSION + 1, schema.MEMBERS_CHANGED_VERSION + 6),
+)
+"""Schema versions that other builds may have written. Any other unknown version counts as corruption."""
 
 OnProgress = Callable[[str, int, int | None], None]
 """A progress callback. It receives the name of the current phase, the items done, and the total if that is known."""
@@ -78,7 +80,6 @@ class Inspection:
     def __init__(self, directory: Path, on_progress: OnProgress) -> None:
         self._directory = directory
         self._on_progress = on_progress
-        self._version = schema.SCHEMA_VERSION
         self._journalled: dict[bytes, ReplicaState] = {}
         self._journalled_leaves: dict[int, bytes] = {}
         self.findings: list[CorruptionFinding] = []
@@ -170,9 +171,8 @@ class Inspection:
             str(sql).replace(f", {schema.EXTRA_FIELDS_COLUMN}", "").replace(f", {indexes.SHARD_COLUMN}", "").split()
             for (sql,) in stored
         ]
-        wanted = [sql for sql in schema.TABLES if sql != schema.STATE_JOURNAL or version >= schema.SCHEMA_VERSION]
-        is_legacy = any(sql.split() in defined for sql in LEGACY_INDEXES.values())
-        wanted += (LEGACY_INDEXES if is_legacy else indexes.INDEXES).values()
+        is_unsharded = any(sql.split() in defined for sql in UNSHARDED_INDEXES.values())
+        wanted = [*schema.TABLES, *(UNSHARDED_INDEXES if is_unsharded else indexes.INDEXES).values()]
         changed = [sql.split()[2] for sql in wanted if sql.split() not in defined]
         if read_pragma(self._connection, "application_id") != schema.APPLICATION_ID:
             if defined and len(changed) == len(wanted) and not (self._directory / LOCK_NAME).exists():
@@ -183,9 +183,7 @@ class Inspection:
                 f"Unsupported schema: {database} has schema version {version}. Check it with the release that wrote "
                 "it. If this release wrote it, its header is corrupt and the node needs an empty data directory."
             )
-        elif schema.OLDEST_VERSION <= version <= schema.MEMBERS_CHANGED_VERSION:
-            self._version = version
-        else:
+        elif not schema.SCHEMA_VERSION <= version <= schema.MEMBERS_CHANGED_VERSION:
             self._add_finding(StoragePart.HEADER, f"the header has schema version {version}, which no release uses")
         if changed:
             self._add_finding(StoragePart.HEADER, f"the schema definition of {', '.join(changed)} is corrupt")
@@ -201,11 +199,7 @@ class Inspection:
 
     def _check_journal(self) -> None:
         try:
-            if self._version >= schema.SCHEMA_VERSION:
-                self._journalled, self._journalled_leaves = replay(read_slots(self._connection)[1])
-            elif self._version > schema.OLDEST_VERSION:
-                entries = verified_blobs(self._connection.execute(schema.SELECT_VERSION_3_JOURNAL))
-                self._journalled, self._journalled_leaves = replay(entries)
+            self._journalled, self._journalled_leaves = replay(read_slots(self._connection)[1])
         except (ChecksumMismatch, TypeError):
             self._add_mismatch(StoragePart.JOURNAL, "an entry of the journal of recent writes")
         self.rows += len(self._journalled)
@@ -228,15 +222,10 @@ class Inspection:
             )
 
     async def _check_rows(self) -> None:
-        has_extra_fields = indexes.has_column(self._connection, schema.EXTRA_FIELDS)
-        is_legacy = has_legacy_indexes(self._connection)
+        adapt = query_adapter(self._connection)
 
         async def fetch(sql: str, parameters: Sequence[Any]) -> list[SqlRow]:
-            if not has_extra_fields:  # A check never changes the database, so it cannot add the column.
-                sql = sql.replace(schema.VALUE_AND_EXTRA_FIELDS, "value")
-            if is_legacy:
-                sql = for_legacy_indexes(sql)
-            return self._connection.execute(sql, parameters).fetchall()
+            return self._connection.execute(adapt(sql), parameters).fetchall()
 
         total = None
         with self._report_unreadable(StoragePart.PAGES, "the number of rows"):

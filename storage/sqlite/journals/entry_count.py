@@ -37,7 +37,7 @@ def verify_entry_count(connection: sqlite3.Connection, numbers: Sequence[int], o
     stored = connection.execute(schema.SELECT_METADATA_ENTRY, (ENTRY_COUNT_METADATA,)).fetchone()
     if matches_checksum(metadata_checksum, stored):
         counted_at, entries = _LAYOUT.unpack(stored[1])
-        if counted_at >= sequence:  # An older release and a repair of rows commit without updating the count.
+        if counted_at >= sequence:  # The count can lag, for example after a repair of rows.
             sequence = counted_at
             if bisect_right(numbers, sequence) != entries:
                 raise ChecksumMismatch

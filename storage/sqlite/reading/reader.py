@@ -32,7 +32,6 @@ from kvstore.storage.keyspace import end_of_prefix, hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_malformed
-from kvstore.storage.sqlite.legacy_indexes import for_legacy_indexes
 from kvstore.storage.sqlite.ranges.columns import SEPARATOR, bytes_of, concatenated
 from kvstore.storage.sqlite.reading.inline_reader import InlineReader
 from kvstore.storage.sqlite.reading.read_connection import ReadConnection
@@ -77,8 +76,6 @@ class SqliteReader:
         self._connections = [ReadConnection(database, int(cache_bytes * share)) for share in CACHE_SHARES]
         self._loads, self._scans, self._scrubs = self._connections
         self.inline: InlineReader | None = None
-        self.has_legacy_indexes = False
-        """True if the database still has the indexes of an older release (see legacy_indexes.py)."""
         self._read_error: str | None = None
         self._read_error_until_s = 0.0
 
@@ -201,7 +198,7 @@ class SqliteReader:
     async def fetch_step(self, sql: str, parameters: tuple[bytes | int, ...]) -> list[SqlRow]:
         """Run one query of a scan, whose first parameter is where it starts. Raises StorageError."""
         try:
-            return await self._scans.fetch(self._for_indexes(sql), parameters)
+            return await self._scans.fetch(sql, parameters)
         except sqlite3.Error as error:
             if is_corruption(error):  # Several background tasks just try again later.
                 self._note_failed_read(error)
@@ -300,10 +297,7 @@ class SqliteReader:
         checks a page for malformed cells only when it first reads the page. Raises sqlite3.Error.
         """
         await self._scrubs.fetch(schema.DROP_PAGE_CACHE)
-        return await self._scrubs.fetch(self._for_indexes(sql), parameters)
-
-    def _for_indexes(self, sql: str) -> str:
-        return for_legacy_indexes(sql) if self.has_legacy_indexes else sql
+        return await self._scrubs.fetch(sql, parameters)
 
     async def close(self) -> None:
         """Wait for the queries in progress and close the read connections. Safe to call twice."""

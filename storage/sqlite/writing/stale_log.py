@@ -30,7 +30,6 @@ from kvstore.storage.sqlite.integrity import ChecksumMismatch, directory_checksu
 from kvstore.storage.sqlite.journals.replay import read_slots
 from kvstore.storage.sqlite.log_inspection import INDEX_HEADER, committed_pages, count_checkpointed_frames
 from kvstore.storage.sqlite.open_files import READS_TO_CONFIRM
-from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.writing.read_only import read_only_connection
 
 
@@ -116,8 +115,7 @@ def _query_position(connection: sqlite3.Connection) -> _Position:
     row = connection.execute(schema.SELECT_DIRECTORY).fetchone()
     if row is None or not matches_checksum(directory_checksum, row):
         raise ChecksumMismatch
-    has_slots = read_pragma(connection, "user_version") >= schema.SCHEMA_VERSION
-    slots = read_slots(connection)[0].live if has_slots else ()
+    slots = read_slots(connection)[0].live
     return _Position(row[0], row[1], tuple(number for number, _ in slots))
 
 

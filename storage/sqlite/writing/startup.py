@@ -1,4 +1,4 @@
-"""The steps that check, create or upgrade a node's database when the storage engine opens it."""
+"""The steps that check or create a node's database when the storage engine opens it."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from pathlib import Path
 from kvstore.storage.engine import DataDirectoryCorrupt, DataDirectoryUnusable
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.indexes import create_indexes
-from kvstore.storage.sqlite.integrity import directory_checksum, verified_blobs
-from kvstore.storage.sqlite.journals.journal_slots import OBSOLETE_MARKER_SLOT, pack_entry
+from kvstore.storage.sqlite.integrity import directory_checksum
 from kvstore.storage.sqlite.pragmas import apply_settings, read_pragma
 
 CORRUPTION_ADVICE = (
@@ -26,27 +25,25 @@ def check_schema(connection: sqlite3.Connection, database: Path) -> int:
     """Return the schema version, or 0 for a new database, without writing. Raises DataDirectoryUnusable."""
     _check_format(connection, database)
     version = read_pragma(connection, "user_version")
-    if version >= schema.SCHEMA_VERSION:
+    if version:
         _verify_columns(connection, database)
     return version
 
 
-def prepare_database(connection: sqlite3.Connection, database: Path, cache_bytes: int) -> int:
-    """Check the schema, apply the writer's settings, create the tables if there are none, and return their version."""
-    version = check_schema(connection, database)
-    is_new = version == 0
+def prepare_database(connection: sqlite3.Connection, database: Path, cache_bytes: int) -> None:
+    """Check the schema, apply the writer's settings, and create the tables if there are none."""
+    is_new = check_schema(connection, database) == 0
     if is_new:
         apply_settings(connection, schema.NEW_FILE_SETTINGS)
     apply_settings(connection, (*schema.WRITER_SETTINGS, schema.cache_setting(cache_bytes)))
     read_pragma(connection, "user_version")  # A copy that was not in WAL mode gets its log files at the next read.
     if is_new:
         _create_tables(connection)
-    return version or schema.SCHEMA_VERSION
 
 
 @contextmanager
 def commit_unless_refused(connection: sqlite3.Connection) -> Iterator[None]:
-    """Run upgrades, repairs and checks in one transaction, of which nothing reaches the log if one of them raises."""
+    """Run repairs and checks in one transaction, of which nothing reaches the log if one of them raises."""
     connection.execute("PRAGMA cache_spill = OFF")
     connection.execute("BEGIN")
     with connection:
@@ -116,11 +113,10 @@ def _check_format(connection: sqlite3.Connection, database: Path) -> None:
             f"Invalid data directory: {database} is another program's database. Nothing was changed. "
             "Choose another data directory."
         )
-    if not is_new and version < schema.OLDEST_VERSION:
+    if not is_new and version < schema.SCHEMA_VERSION:
         raise DataDirectoryUnusable(
-            f"Unsupported schema: {database} has schema version {version}, but this release needs at least version "
-            f"{schema.OLDEST_VERSION}, which assigns keys to different partitions and nodes. Nothing was changed. "
-            "Export the data with the release that wrote it, and import it into a new cluster that runs this release."
+            f"Unsupported schema: {database} has schema version {version}, which no release has written. Nothing was "
+            "changed. Export the data with the build that wrote it, and import it into a new cluster."
         )
     if version > schema.MEMBERS_CHANGED_VERSION:
         raise DataDirectoryUnusable(
@@ -134,26 +130,11 @@ def _create_tables(connection: sqlite3.Connection) -> None:
     """Create all tables in one transaction, so that a crash leaves either a complete database or an empty file."""
     incarnation = secrets.token_hex(16)
     connection.execute("BEGIN IMMEDIATE")
-    for statement in (*schema.TABLES, schema.ADD_EXTRA_FIELDS_COLUMN):
+    for statement in schema.TABLES:
         connection.execute(statement)
+    schema.add_columns(connection, schema.ADDED_COLUMNS)
     create_indexes(connection)
     connection.execute(schema.INSERT_DIRECTORY, (incarnation, 0, directory_checksum(incarnation, 0)))
     connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
     connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")
     connection.execute("COMMIT")
-
-
-def upgrade_schema(connection: sqlite3.Connection, database: Path, version: int) -> None:
-    """Upgrade a database of schema version 2 or 3 to the current format of the write journal.
-
-    The caller provides the transaction. Raises ChecksumMismatch if the old journal is corrupt.
-    """
-    entries: list[tuple[int, bytes, int]] = []
-    if version > schema.OLDEST_VERSION:
-        entries = connection.execute(schema.SELECT_VERSION_3_JOURNAL).fetchall()
-        connection.execute("DROP TABLE state_journal")
-    connection.execute(schema.STATE_JOURNAL)
-    for row, (number, content) in enumerate(verified_blobs(entries), OBSOLETE_MARKER_SLOT + 1):
-        connection.execute(schema.WRITE_JOURNAL_ENTRY, (row, pack_entry(number, content)))
-    _verify_columns(connection, database)
-    connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")

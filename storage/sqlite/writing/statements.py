@@ -8,7 +8,6 @@ share one statement.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
 
 from kvstore.storage.engine import MEMBERS_CHANGED_METADATA, StorageBatch
 from kvstore.storage.record import ReplicaState
@@ -29,18 +28,17 @@ KEYS_PER_DELETE = (1, 8, 32, 64, 128, 256, 512)
 """The numbers of keys that one DELETE can take. A shorter list is padded, which is cheaper than a second statement."""
 
 _UPSERTS = sql_by_size(schema.upsert_records)
-_LEGACY_UPSERTS = sql_by_size(partial(schema.upsert_records, has_shard=False))
 _DROPS = {keys: schema.drop_records(keys) for keys in KEYS_PER_DELETE}
 _VALUE_DROPS = {keys: schema.drop_larger_values(keys) for keys in KEYS_PER_DELETE}
 _HINTS = sql_by_size(schema.put_hints)
 _HINT_DROPS = sql_by_size(schema.drop_hints)
 
 
-def batch_statements(batch: StorageBatch, plan: CommitPlan, shard: int | None) -> list[Statement]:
+def batch_statements(batch: StorageBatch, plan: CommitPlan, shard: int) -> list[Statement]:
     """Return the SQL statements that write a batch, except for the hash tree leaves, which LeafSums writes.
 
     `plan` says which of the batch's keys go to the state journal and which go directly to the records table. `shard` is
-    the shard of the rows that are inserted, or None if the database has the legacy indexes.
+    the shard of the rows that are inserted.
     """
     statements: list[Statement] = []
     # The two lists never share a statement. If a key is in both, its direct state must be written last.
@@ -93,7 +91,7 @@ def _deletes(sql_by_keys: Mapping[int, str], keys: Sequence[bytes], *last_parame
         yield sql_by_keys[size], [*parameters, *parameters[-1:] * (size - len(chunk)), *last_parameters]
 
 
-def _upserts(states: Sequence[tuple[bytes, ReplicaState]], shard: int | None) -> Iterator[Statement]:
+def _upserts(states: Sequence[tuple[bytes, ReplicaState]], shard: int) -> Iterator[Statement]:
     """Yield the statements that write these states in order: small rows together, and large rows one by one.
 
     SQLite copies all parameters of a statement several times, and keeps one copy until that statement runs again.
@@ -107,11 +105,11 @@ def _upserts(states: Sequence[tuple[bytes, ReplicaState]], shard: int | None) ->
     yield from _shared_upserts(states[start:], shard)
 
 
-def _shared_upserts(states: Sequence[tuple[bytes, ReplicaState]], shard: int | None) -> Iterator[Statement]:
+def _shared_upserts(states: Sequence[tuple[bytes, ReplicaState]], shard: int) -> Iterator[Statement]:
     """Yield as few statements as possible that write these states in order."""
     parameters = upsert_parameters(states)
     start = 0
-    for rows, sql in (_LEGACY_UPSERTS if shard is None else _UPSERTS).items():
+    for rows, sql in _UPSERTS.items():
         while (end := start + rows * UPSERT_PARAMETERS) <= len(parameters):
-            yield sql, parameters[start:end] if shard is None else [shard, *parameters[start:end]]
+            yield sql, [shard, *parameters[start:end]]
             start = end

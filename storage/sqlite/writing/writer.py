@@ -29,13 +29,13 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.commit_count import COUNT_FILE_METADATA, CommitCount, CommitCountFile
 from kvstore.storage.sqlite.data_directory import RESERVE_NAME, DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed, roll_back, rollback_on_error
-from kvstore.storage.sqlite.indexes import ROWS_PER_SHARD, SHARDS, has_column
+from kvstore.storage.sqlite.indexes import ROWS_PER_SHARD, SHARDS
 from kvstore.storage.sqlite.integrity import ChecksumMismatch, directory_checksum, matches_checksum, metadata_checksum
 from kvstore.storage.sqlite.journals.entry_count import ENTRY_COUNT_METADATA
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.replay import read_slots, replay
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal, jitter_of
-from kvstore.storage.sqlite.legacy_indexes import has_legacy_indexes, migrate_indexes
+from kvstore.storage.sqlite.migrations import migrate
 from kvstore.storage.sqlite.pragmas import connect, read_pragma
 from kvstore.storage.sqlite.rows import SqlRow
 from kvstore.storage.sqlite.schema import Statement
@@ -53,7 +53,6 @@ from kvstore.storage.sqlite.writing.startup import (
     checksum_error,
     commit_unless_refused,
     prepare_database,
-    upgrade_schema,
     verify_after_log_truncation,
 )
 from kvstore.storage.sqlite.writing.statements import batch_statements, metadata_statement
@@ -70,8 +69,6 @@ class SqliteWriter:
         self.commit_sequence = 0
         self.metadata: dict[str, bytes] = {}
         self.leaf_sums = LeafSums()
-        self.legacy_indexes_reason: str | None = None
-        """The reason why the indexes of an older release could not be replaced, or None if the indexes are current."""
         self._shard_position = 0
         """A counter of written rows, which selects the shard."""
         self._directory = directory
@@ -89,12 +86,9 @@ class SqliteWriter:
         """True once the database has passed all checks. Until then, its log must not be copied into it."""
 
     @property
-    def shard(self) -> int | None:
-        """The shard for the rows of the next commit, or None if the database has the legacy indexes.
-
-        Any thread may read this property between two commits.
-        """
-        return self._shard_position // ROWS_PER_SHARD % SHARDS if self.legacy_indexes_reason is None else None
+    def shard(self) -> int:
+        """The shard for the rows of the next commit. Any thread may read this property between two commits."""
+        return self._shard_position // ROWS_PER_SHARD % SHARDS
 
     def inspect(self) -> DatabasePreview | None:
         """Lock the data directory, and load and verify the node's state without changing the database or its log.
@@ -113,11 +107,10 @@ class SqliteWriter:
             if with_log := has_log(directory):
                 reject_stale_log(directory)
             with read_only_connection(directory, with_log=with_log) as connection:
-                if not (version := check_schema(connection, directory.database)):
+                if not check_schema(connection, directory.database):
                     return None
                 self._load_metadata(connection)
-                if version >= schema.SCHEMA_VERSION:
-                    self._journal = self._load_journal(connection)
+                self._journal = self._load_journal(connection)
                 has_hints = connection.execute("SELECT 1 FROM hints LIMIT 1").fetchone() is not None
             is_empty = not (has_hints or self.leaf_sums.are_corrupt or self.leaf_sums.current())
             return DatabasePreview(self.incarnation, dict(self.metadata), is_empty)
@@ -132,13 +125,11 @@ class SqliteWriter:
             lost_commits = LostCommitCheck(self._directory, is_only_copy=self._is_only_copy)
             self._directory.ensure_database_file()
             connection = self._guard.connection = connect(self._directory.database)
-            version = prepare_database(connection, self._directory.database, self._cache_bytes)
+            prepare_database(connection, self._directory.database, self._cache_bytes)
             self._directory.watch_files()
             self._directory.reserve_log_index(schema.LOG_INDEX_BYTES)
             with commit_unless_refused(connection):
-                if version < schema.SCHEMA_VERSION:
-                    upgrade_schema(connection, self._directory.database, version)
-                if (journal := self._journal) is None:  # The tables have just been created or upgraded.
+                if (journal := self._journal) is None:  # The tables have just been created.
                     self._load_metadata(connection)
                     journal = self._load_journal(connection)
                 count = lost_commits.compare_count(CommitCount(self.incarnation, self.commit_sequence), self.metadata)
@@ -149,12 +140,7 @@ class SqliteWriter:
                 self._checkpointer.trim_log_file(connection)
             lost_commits.store(connection, self.metadata)
             self._open_count_file(connection, count)
-            if not has_column(connection, schema.EXTRA_FIELDS):
-                self._run_transaction(connection, partial(connection.execute, schema.ADD_EXTRA_FIELDS_COLUMN))
-                self._checkpointer.checkpoint(connection)
-            if has_legacy_indexes(connection):
-                free, _ = self._directory.free_bytes()
-                self.legacy_indexes_reason = migrate_indexes(connection, self._directory.path, free)
+            if migrate(connection, self._directory):
                 self._checkpointer.checkpoint(connection)
             self._shard_position = self.commit_sequence * ROWS_PER_SHARD  # Restarts must not favour one shard.
             return journal

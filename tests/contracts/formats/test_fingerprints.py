@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec import msgpack
 
-from kvstore import Delete, Fence, Get, Put
+from kvstore import Delete, Fence, Get, OutcomeUnknown, Put
 from kvstore.api.idempotency import fingerprints
 from kvstore.api.idempotency.fingerprints import HttpRequest
 from kvstore.cluster.model.intents import TxnApplied, TxnOutcome
@@ -60,6 +60,12 @@ def test_version_1_fingerprints_do_not_change():
         "0116cc8db6dfd5fd7494244ec258513238",
         "01923adebbbd7c7b8b513054ed295f7c64",
     ]
+
+
+@pytest.mark.parametrize("stored", [b"", b"\1" * 16, b"\2" * 17], ids=["missing", "obsolete hash", "later version"])
+def test_record_without_a_current_fingerprint_has_an_unknown_outcome(stored):
+    with pytest.raises(OutcomeUnknown):
+        fingerprints.require_same(fingerprints.fingerprint("batch"), stored)
 
 
 def test_pinned_transaction_outcome_with_both_fingerprints_is_decoded():

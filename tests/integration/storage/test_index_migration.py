@@ -1,19 +1,25 @@
-"""A database with the indexes of an older release is migrated when it is opened, and also works if it cannot be."""
+"""A database with the layout of 0.1.0 is migrated when it is opened, and loses nothing if that fails."""
 
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import sqlite3
+import sys
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from kvstore.storage.engine import StorageBatch
+from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch
 from kvstore.storage.keyspace import hash_of
+from kvstore.storage.log_finding import LOG_TRUNCATED_METADATA
 from kvstore.storage.record import Record, ReplicaState
-from kvstore.storage.sqlite import legacy_indexes
+from kvstore.storage.sqlite import migrations
 from kvstore.storage.sqlite.checking.inspection import Inspection
+from kvstore.storage.sqlite.checking.unmigrated import UNSHARDED_INDEXES
+from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.indexes import SHARD_COLUMN
 from tests.integration.storage.database_files import (
     TABLE_LEAF,
@@ -32,9 +38,9 @@ STATES = {b"%d" % number: accepted(5, b"value %04d" % number) if number % 10 els
 
 @pytest.fixture
 async def database(tmp_path: Path) -> Path:
-    """Return a database with the columns and indexes that older releases create."""
+    """Return a database with the indexes of 0.1.0, and without the column `shard`."""
     database = await write_database(tmp_path, StorageBatch(STATES))
-    for name, definition in legacy_indexes.LEGACY_INDEXES.items():
+    for name, definition in UNSHARDED_INDEXES.items():
         run_sql(database, f"DROP INDEX {name}")
         run_sql(database, definition)
     with closing(sqlite3.connect(database)) as connection:  # SQLite 3.34 has no DROP COLUMN.
@@ -51,7 +57,7 @@ async def database(tmp_path: Path) -> Path:
 
 def is_migrated(database: Path) -> bool:
     with closing(sqlite3.connect(database)) as connection:
-        return not legacy_indexes.has_legacy_indexes(connection)
+        return migrations.has_current_indexes(connection) and not migrations.missing_columns(connection)
 
 
 def findings_of(directory: Path) -> list[str]:
@@ -60,8 +66,8 @@ def findings_of(directory: Path) -> list[str]:
         return [finding.description for finding in inspection.findings]
 
 
-async def write_and_query(directory: Path) -> str | None:
-    """Run every statement that depends on the indexes, and return the reason why they were not migrated."""
+async def write_and_query(directory: Path) -> None:
+    """Run every statement that depends on the indexes."""
     engine = await open_engine(directory)
     await engine.write(StorageBatch({b"new": TOMBSTONE, b"1": TOMBSTONE}, drop={b"0"}))
     states = {**STATES, b"new": TOMBSTONE, b"1": TOMBSTONE}
@@ -72,19 +78,50 @@ async def write_and_query(directory: Path) -> str | None:
     assert (await engine.estimate_size(0, HASH_SPACE))[0] == pytest.approx(len(states) - len(tombstones), rel=0.05)
     assert (await engine.scrub(0, 2 * len(states))).corrupt == []
     await engine.close()
-    return engine.legacy_indexes_reason
 
 
-async def test_migration_waits_for_a_start_with_enough_disk_space(database: Path) -> None:
+async def assert_next_start_migrates(database: Path) -> None:
+    engine = await open_engine(database.parent)
+    assert await engine.load(list(STATES)) == STATES
+    assert LOG_TRUNCATED_METADATA not in engine.metadata
+    await engine.close()
+    assert is_migrated(database)
+    await write_and_query(database.parent)
+    assert run_sql(database, "PRAGMA user_version") == [(4,)], "the previous release must still accept the database"
+    await assert_check_finds_nothing(database)
+
+
+async def test_start_without_enough_disk_space_is_refused_and_loses_nothing(database: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(legacy_indexes, "FREE_BYTES_MIN", 1 << 60)
-        assert "free disk space" in (await write_and_query(database.parent) or "")
+        patch.setattr(DataDirectory, "free_bytes", lambda _: (390_143, 1 << 30))
+        with pytest.raises(DataDirectoryUnusable, match=r"Disk full: .* needs 390,144 bytes"):
+            await open_engine(database.parent)
     assert not is_migrated(database)
     await assert_check_finds_nothing(database)
-    assert await write_and_query(database.parent) is None
-    assert is_migrated(database)
-    assert run_sql(database, "PRAGMA user_version") == [(4,)], "older releases must still accept the database"
-    await assert_check_finds_nothing(database)
+    await assert_next_start_migrates(database)
+
+
+KILLED_START = """
+import asyncio, os, pathlib, signal, sys
+from kvstore.storage.sqlite import indexes
+from kvstore.storage.sqlite.engine import SqliteEngine
+
+def create_and_die(connection, create=indexes.create_indexes):
+    connection.execute("PRAGMA cache_size = 1")  # Uncommitted pages reach the log, as in a large database.
+    connection.execute("PRAGMA cache_spill = 1")
+    create(connection)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+indexes.create_indexes = create_and_die
+asyncio.run(SqliteEngine(pathlib.Path(sys.argv[1])).open())
+"""
+
+
+async def test_migration_is_repeated_after_a_kill(database: Path) -> None:
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", KILLED_START, database.parent)
+    assert await process.wait() == -signal.SIGKILL
+    assert await asyncio.to_thread(os.path.getsize, f"{database}-wal") > 4_096
+    await assert_next_start_migrates(database)
 
 
 async def assert_check_finds_nothing(database: Path) -> None:
@@ -96,26 +133,20 @@ def test_migration_that_runs_out_of_space_changes_nothing(database: Path) -> Non
     before = run_sql(database, "SELECT * FROM sqlite_master")
     with closing(sqlite3.connect(database, isolation_level=None)) as connection:
         connection.execute("PRAGMA max_page_count = 1")
-        assert "full" in (legacy_indexes.migrate_indexes(connection, database.parent, free_bytes=1 << 40) or "")
+        with pytest.raises(DataDirectoryUnusable, match=r"Disk full: .* ran out"):
+            migrations.migrate(connection, DataDirectory(database.parent))
         assert not connection.in_transaction
     assert run_sql(database, "SELECT * FROM sqlite_master") == before
     assert integrity_check(database) == "ok"
 
 
-async def test_corrupt_row_is_repaired_before_the_migration(database: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(legacy_indexes, "FREE_BYTES_MIN", 1 << 60)
+async def test_corrupt_row_is_repaired_after_the_migration(database: Path) -> None:
     flip_bit_in_pages(database, b"value 0123", TABLE_LEAF)
     engine = await open_engine(database.parent)
     (corrupt,) = (await engine.scrub(0, len(STATES))).corrupt
     await engine.repair_rows([corrupt.row])
     assert await engine.load([b"123"]) == {b"123": ReplicaState()}
     await engine.close()
-
-
-async def test_query_of_an_older_release_still_searches_the_hash_index(database: Path) -> None:
-    await write_database(database.parent)
-    query = "SELECT key FROM records INDEXED BY records_by_place WHERE place >= 1 AND place < 9 ORDER BY place, key"
-    assert "(ANY(shard) AND place>? AND place<?)" in str(run_sql(database, f"EXPLAIN QUERY PLAN {query}"))
 
 
 @pytest.mark.parametrize("is_dropped", [False, True])

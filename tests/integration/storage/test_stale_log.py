@@ -165,16 +165,10 @@ async def test_refused_database_and_its_log_stay_unchanged(tmp_path: Path, state
     await assert_refused_unchanged(tmp_path / "copy", DataDirectoryUnusable, message)
 
 
-@pytest.mark.parametrize("version", [2, 3, 4])
-async def test_failed_repair_after_lost_commits_changes_neither_database_nor_log(tmp_path: Path, version: int) -> None:
+async def test_failed_repair_after_lost_commits_changes_neither_database_nor_log(tmp_path: Path) -> None:
     async def work(engine: SqliteEngine) -> None:
-        statements = [f"PRAGMA user_version = {version}"]
-        if version < 4:
-            statements.append("DROP TABLE state_journal")
-        if version == 3:
-            statements.append("CREATE TABLE state_journal (number INTEGER PRIMARY KEY, content BLOB, checksum INTEGER)")
         await engine.write(StorageBatch(metadata={"name": b"value"}))
-        for statement in (*statements, "CREATE TABLE lost (value)"):
+        for statement in ("PRAGMA user_version = 4", "CREATE TABLE lost (value)"):
             run_sql(tmp_path / "source" / DATABASE_NAME, statement)
 
     copy = tmp_path / "copy"

@@ -28,14 +28,12 @@ from kvstore.storage.engine import (
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import SqliteEngine
-from kvstore.storage.sqlite.integrity import blob_checksum
 from kvstore.storage.sqlite.journals import leaf_sums, state_journal
 from kvstore.storage.sqlite.journals.entry_count import entry_count_statement
 from kvstore.storage.sqlite.journals.journal_slots import (
     OBSOLETE_MARKER_SLOT,
     JournalSlot,
     JournalSlots,
-    entry_content,
     entry_number,
     pack_entry,
 )
@@ -545,44 +543,12 @@ def temporary_files() -> set[str]:
     return {name for name in found if name.endswith("(deleted)")}
 
 
-async def test_journal_of_schema_version_3_is_upgraded(tmp_path: Path) -> None:
-    engine = await open_engine(tmp_path / "data")
-    await engine.write(StorageBatch(MANY_STATES))
-    killed = copy_as_if_killed(tmp_path / "data", tmp_path / "killed")
-    await engine.close()
-    with sqlite3.connect(killed / "kvstore.db") as database:
-        number, content = next(
-            (entry_number(entry), entry_content(entry))
-            for slot, entry in database.execute("SELECT slot, entry FROM state_journal")
-            if slot != OBSOLETE_MARKER_SLOT
-        )
-        database.execute("DROP TABLE state_journal")
-        database.execute("CREATE TABLE state_journal (number INTEGER PRIMARY KEY, content BLOB, checksum INTEGER)")
-        row = (number, content, blob_checksum(number, content))
-        database.execute("INSERT INTO state_journal VALUES (?, ?, ?)", row)
-        database.execute("PRAGMA user_version = 3")
-    database.close()
-    engine = await open_engine(killed)
-    assert await engine.load(list(MANY_STATES)) == MANY_STATES
-    await engine.close()
-
-
-async def test_database_without_a_journal_table_is_upgraded(tmp_path: Path) -> None:
-    engine = await open_engine(tmp_path)
-    await engine.write(StorageBatch(MANY_STATES))
-    await engine.close()
-    with sqlite3.connect(tmp_path / "kvstore.db") as database:
-        database.execute("DROP TABLE state_journal")
-        database.execute(f"PRAGMA user_version = {schema.OLDEST_VERSION}")
-    database.close()
-    engine = await open_engine(tmp_path)
-    assert await engine.load(list(MANY_STATES)) == MANY_STATES
-    await engine.write(StorageBatch(MANY_STATES))
-    await engine.close()
-    with sqlite3.connect(tmp_path / "kvstore.db") as database:
-        database.execute(f"PRAGMA user_version = {schema.OLDEST_VERSION - 1}")
-    database.close()
-    with pytest.raises(DataDirectoryUnusable, match="schema version 1"):
+@pytest.mark.parametrize("version", [1, 2, 3])
+async def test_schema_version_that_no_release_wrote_is_refused(tmp_path: Path, version: int) -> None:
+    await (await open_engine(tmp_path)).close()
+    with contextlib.closing(sqlite3.connect(tmp_path / "kvstore.db")) as database:
+        database.execute(f"PRAGMA user_version = {version}")
+    with pytest.raises(DataDirectoryUnusable, match=f"schema version {version}"):
         await SqliteEngine(tmp_path).open()
 
 

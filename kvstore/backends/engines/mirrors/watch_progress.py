@@ -1,7 +1,7 @@
 """Proves to a mirror that its stream from an engine is current.
 
 A stream does not report the revisions that changed other keys, so it may never reach the engine's current revision.
-etcd's own progress notifications would help, but in older releases they can overtake events. A check therefore asks
+etcd's own progress notifications would help, but in some etcd versions they can overtake events. A check therefore asks
 revision_feed.py for the last revision that changed the range, which the stream must reach.
 
 Without the feed, a check reads how many keys the range has, and the revision of the newest one. A stream that has
