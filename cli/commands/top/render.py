@@ -22,7 +22,6 @@ _MEMBER_COLUMNS = ("node", "state", *_TRAFFIC_COLUMNS, "commit", "link", "lag", 
 _LEGEND = "commit: disk write; link: round trip to the nearest peer; lag: event loop delay"
 _NO_STATS_REASONS: Mapping[StatsStatus, str] = {
     "down": "is down or unreachable",
-    "older": "runs an older version, which reports no statistics",
     "changing": "is switching to another membership epoch",
 }
 

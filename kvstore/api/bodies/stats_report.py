@@ -8,11 +8,11 @@ import msgspec
 
 from kvstore.cluster.model.stats import StatsSample
 
-StatsStatus = Literal["ok", "silent", "down", "older", "changing"]
+StatsStatus = Literal["ok", "silent", "down", "changing"]
 """Whether a member reported its statistics.
 
-`ok`: it did. `silent`: it did not reply in time. `down`: it is not connected. `older`: it runs a release without
-statistics. `changing`: it has a different topology epoch.
+`ok`: it did. `silent`: it did not reply in time. `down`: it is not connected. `changing`: it has a different
+topology epoch.
 """
 SlowCause = Literal["process", "busy", "disk", "link", "silent"]
 """The reason why a member is considered slow."""

@@ -14,7 +14,6 @@ const LEVELS = ["strong", "weak", "eventual"];
 const STATES = {
   silent: "did not respond in time",
   down: "is down",
-  older: "runs an older release",
   changing: "is switching to another topology",
 };
 

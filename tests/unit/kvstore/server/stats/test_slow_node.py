@@ -34,7 +34,7 @@ CASES = {
     "throttled": ([member("a", c=90), member("b", c=90), member("c", commit=99, lag=30, stalled=0.5)], ["c process"]),
     "paused": ([A, B, MemberStats("c", "", "silent")], ["c silent"]),
     "just after a pause": ([member("a", c=2500), member("b", c=2500), member("c", stalled=1)], ["c process"]),
-    "down or older release": ([A, MemberStats("b", "", "down"), MemberStats("c", "", "older")], []),
+    "down or changing": ([A, MemberStats("b", "", "down"), MemberStats("c", "", "changing")], []),
 }
 
 
