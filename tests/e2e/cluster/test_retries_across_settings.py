@@ -88,7 +88,7 @@ def test_different_request_with_the_same_idempotency_key_is_rejected(cluster):
         assert (rejected.code, rejected.json()["outcome"]) == ("idempotency-key-reused", "not-applied")
 
 
-@pytest.mark.parametrize(("first", "second"), permutations(["n1", "n2"]))
+@pytest.mark.parametrize(("first", "second"), [("n1", "n2"), ("n2", "n1")])
 @pytest.mark.parametrize("kind", ["append", "transaction", "batch"])
 def test_key_that_was_used_at_the_other_release_is_rejected_for_another_request(cluster, kind, first, second):
     key = f"other-{kind}-{first}"
