@@ -5,12 +5,10 @@ from __future__ import annotations
 from typing import Protocol
 
 from kvstore import values
-from kvstore.backends.store import Store, optional_member
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
 from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.cluster.model.quotas import Usage
 from kvstore.cluster.model.restoration import Restoration
-from kvstore.errors import Unsupported
 
 HistoryPage = tuple[list[values.HistoryEntry], str | None]
 """Entries of one key, newest first, and the `before` argument for the next page, which is None after the last page."""
@@ -64,18 +62,6 @@ class HistoryStore(Protocol):
 
     async def remove_policy(self, prefix: str) -> bool:
         """Remove the policy of exactly this prefix, and return True if there was one."""
-
-
-def history_store_of(store: Store, timeout_s: float | None) -> HistoryStore:
-    """Return a store's history interface, whose calls have this timeout. Raise Unsupported if the store has none."""
-    if (history_store := optional_member(store, lambda full: full.history_store)) is None:
-        raise Unsupported(
-            "Unsupported feature: this store has no history and no policies. With an engine such as etcd, each client "
-            "writes directly, so nothing could enforce a policy for all of them. Nothing was done. "
-            "Use a kvstore cluster or a file.",
-            feature="history",
-        )
-    return history_store(store.timeout_s if timeout_s is None else timeout_s)
 
 
 def to_public_policy(prefix: str, policy: Policy, usage: Usage | None = None) -> values.Policy:

@@ -11,7 +11,7 @@ includes self-renewing lock objects, value comparison, iteration over listings, 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from msgspec import Struct, UnsetType
 
@@ -23,11 +23,7 @@ from kvstore.errors import KvstoreError
 
 if TYPE_CHECKING:
     from kvstore.backends.copy_state import CopyState
-    from kvstore.backends.history import HistoryStore
     from kvstore.cluster.model.usage import UsagePage, UsageQuery
-    from kvstore.scheduling.cleanups import Cleanups
-
-T = TypeVar("T")
 
 BatchResults = list[values.Value | values.Written | int | KvstoreError | None]
 """The results of a batch: one result or error per operation, in order."""
@@ -149,7 +145,7 @@ class Store(Protocol):
 
     The methods raise KvstoreError. They raise ValueError or TypeError only for arguments that no backend accepts.
 
-    FullStore lists the optional members.
+    optional_members.py declares the members that only some stores have.
     """
 
     timeout_s: float
@@ -298,31 +294,6 @@ class DirectReads(Protocol):
         Return UNSET if that is not possible or if anything fails. The caller then uses read(), which raises the proper
         error. Sessions, `at_least` and `newer_than` are not applied.
         """
-
-
-class KeepsHistory(Protocol):
-    """A backend that offers history and policies."""
-
-    def history_store(self, timeout_s: float) -> HistoryStore: ...
-
-
-class HasCleanups(Protocol):
-    """A backend that releases locks in the background."""
-
-    cleanups: Cleanups
-    """The releases that are still running, to which the client adds its own."""
-
-
-class FullStore(Store, BlockingStore, DirectReads, PrefetchingStore, KeepsHistory, HasCleanups, Protocol):
-    """A store that has every optional member."""
-
-
-def optional_member(store: Store, select: Callable[[FullStore], T]) -> T | None:
-    """Return the member that `select` reads from the store, or None if the store lacks it. mypy checks `select`."""
-    try:
-        return select(cast("FullStore", store))
-    except AttributeError:
-        return None
 
 
 StoreOpener = Callable[[], Awaitable[Store]]

@@ -27,7 +27,8 @@ from kvstore.backends.arguments import (
 )
 from kvstore.backends.events import PutEvent, RemovalEvent
 from kvstore.backends.namespace.store import NamespacedStore
-from kvstore.backends.store import Store, optional_member
+from kvstore.backends.optional_members import optional_member
+from kvstore.backends.store import Store
 from kvstore.client.client_loop import ClientLoop
 from kvstore.client.locks.async_locks import AsyncElection, AsyncLock
 from kvstore.client.locks.lease_holder import AsyncLeaseHolder

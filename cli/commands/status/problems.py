@@ -114,7 +114,7 @@ async def _build_list(nodes: Nodes, status: NodeStatus) -> ProblemList:
 
 async def read_store_problems(store: Store) -> list[StoreProblem]:
     """Return the problems of a file or an engine."""
-    from kvstore.backends.history import history_store_of  # noqa: PLC0415 - `kvstore --help` must not load the client
+    from kvstore.backends.optional_members import history_store_of  # noqa: PLC0415 - keeps `kvstore --help` fast
 
     promotion = (await store.copy_state("", TIMEOUT_S).lineage()).promotion
     problems = [STORE_PROMOTED] if promotion and promotion.is_promoted else []

@@ -16,10 +16,11 @@ from msgspec.structs import replace
 
 from kvstore import values
 from kvstore.backends.events import EventBatch, Freshness
-from kvstore.backends.history import HistoryStore, history_store_of
+from kvstore.backends.history import HistoryStore
 from kvstore.backends.namespace.history import NamespacedHistory
 from kvstore.backends.namespace.listing import Listing, NamespacedPageReader
 from kvstore.backends.namespace.names import Names, RelativeErrors
+from kvstore.backends.optional_members import history_store_of, optional_member
 from kvstore.backends.store import (
     BatchResults,
     CallOptions,
@@ -29,7 +30,6 @@ from kvstore.backends.store import (
     PrefetchingStore,
     Store,
     StoreIdentity,
-    optional_member,
 )
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import BadRequest, KvstoreError, Unsupported

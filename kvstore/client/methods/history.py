@@ -14,14 +14,8 @@ from msgspec import UNSET, UnsetType
 from kvstore.api.failures.space_advice import for_rollback
 from kvstore.api.rules import validation
 from kvstore.backends.arguments import optional, to_int, to_seconds, to_text, to_unix_ms, to_version
-from kvstore.backends.history import (
-    ChangesPage,
-    HistoryPage,
-    HistoryStore,
-    PlanPage,
-    PolicyResult,
-    history_store_of,
-)
+from kvstore.backends.history import ChangesPage, HistoryPage, HistoryStore, PlanPage, PolicyResult
+from kvstore.backends.optional_members import history_store_of
 from kvstore.client.methods.history_gaps import GapHandler, GapReporter
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, without_idempotency_key

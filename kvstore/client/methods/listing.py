@@ -11,7 +11,8 @@ from collections.abc import AsyncGenerator
 from kvstore.api.bodies.list_pages import LARGE_PAGE_FACTOR
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import snapshots
-from kvstore.backends.store import CallOptions, ReceivedPage, StoreOpener, optional_member
+from kvstore.backends.optional_members import optional_member
+from kvstore.backends.store import CallOptions, ReceivedPage, StoreOpener
 from kvstore.process.forks import this_process
 from kvstore.scheduling import timers
 from kvstore.scheduling.tasks import cancel_from_anywhere, ignore_error

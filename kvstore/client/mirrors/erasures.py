@@ -9,7 +9,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
 
-from kvstore.backends.history import HistoryStore, history_store_of
+from kvstore.backends.history import HistoryStore
+from kvstore.backends.optional_members import history_store_of
 from kvstore.backends.store import Store
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.fallbacks import earlier_values

@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, Ty
 from msgspec import UNSET
 
 from kvstore.backends.events import PutEvent, RemovalEvent
-from kvstore.backends.store import BatchResults, BlockingStore, DirectReads, Store, optional_member
+from kvstore.backends.optional_members import optional_member
+from kvstore.backends.store import BatchResults, BlockingStore, DirectReads, Store
 from kvstore.client.async_client import AsyncClient, _AsyncNamespace
 from kvstore.client.client_loop import Result, Work
 from kvstore.client.locks.sync_locks import Election, Lock

@@ -25,8 +25,9 @@ from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import LIST_LIMIT_MAX, OPERATIONS_MAX, TTL_S_MIN
 from kvstore.backends.copy_state import CopyState
 from kvstore.backends.halving import send_halving_if_too_large
-from kvstore.backends.history import history_store_of, to_stored_policy
-from kvstore.backends.store import BatchResults, CallOptions, Store, optional_member
+from kvstore.backends.history import to_stored_policy
+from kvstore.backends.optional_members import history_store_of, optional_member
+from kvstore.backends.store import BatchResults, CallOptions, Store
 from kvstore.cluster.model.policies import Policy, PolicyTable
 from kvstore.cluster.runtime.workers import for_each_concurrently, in_batches
 from kvstore.errors import KvstoreError

@@ -20,7 +20,8 @@ from kvstore import Compare, Fence, Get, Put
 from kvstore.backends.history import HistoryStore
 from kvstore.backends.namespace.history import NamespacedHistory
 from kvstore.backends.namespace.store import NamespacedStore
-from kvstore.backends.store import Store, optional_member
+from kvstore.backends.optional_members import optional_member
+from kvstore.backends.store import Store
 from tests.support.cluster_harness import wait_until
 
 ODD_NAMES = sorted(["..", "../x", "../../x", ".", "/", "/x", "%2e%2e/x", "..%2Fx", "?a#b", "\x01", "\U0010ffff"])
