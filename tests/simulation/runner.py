@@ -141,7 +141,7 @@ def _product_patches(world: SimulatedWorld) -> list[Any]:
     return patches
 
 
-async def _no_http_peers(*_: object) -> list[Any]:
+async def _no_http_peers(*_: object, **__: object) -> list[Any]:
     return []
 
 
