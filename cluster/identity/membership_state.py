@@ -19,23 +19,25 @@ from kvstore.cluster.model.addresses import HostPort
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.storage.engine import DatabasePreview, StorageEngine
-from kvstore.storage.file_birth_time import file_birth_time
 from kvstore.storage.group_commit import GroupCommit
-from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 
 
-async def check_database(settings: IdentitySettings, tls: TlsProvider | None, preview: DatabasePreview) -> None:
-    """Raise DataDirectoryUnusable if the database does not match the settings, before it is opened for writing."""
+async def check_database(
+    settings: IdentitySettings, tls: TlsProvider | None, directory_identity: Callable[[], str], preview: DatabasePreview
+) -> None:
+    """Raise DataDirectoryUnusable if the database does not match the settings, before it is opened for writing.
+
+    `directory_identity` returns the birth time of the database file, which may not exist before this call.
+    """
     process = f"{preview.incarnation}.{secrets.token_hex(8)}"
 
     def joiner(known: Topology) -> Joiner:
         return Joiner(settings, lambda: _identity_of(settings, known, process), tls)
 
-    birth_time = file_birth_time(settings.data / DATABASE_NAME)
     plan = await plan_start(
         settings,
         DirectoryState(preview.metadata),
-        birth_time,
+        directory_identity(),
         lambda known, peers: joiner(known).fetch_from_peers(peers),
     )
     if plan.must_reset and not preview.is_empty:

@@ -123,10 +123,11 @@ class Node:
         tls = self._tls = start_tls(config, self._tasks)
         warn_of_second_secret(config)
         settings = identity_settings(config, tls.get(PEER))
+        birth_time = partial(file_birth_time, config.data / DATABASE_NAME)
         # A node that has just been admitted replaces its stored topology, so that one need not match the settings.
-        await database.open(None if self._admitted_to else partial(check_database, settings, tls.get(PEER)))
+        await database.open(None if self._admitted_to else partial(check_database, settings, tls.get(PEER), birth_time))
         self._tasks.spawn(database.watch_files(), "watch the database files")
-        directory_identity = file_birth_time(config.data / DATABASE_NAME)
+        directory_identity = birth_time()
         await self._create_member(settings, directory_identity)
         topology = self._state.topology()
         search = MemberSearch(config, self._view, self._transport.local, tls.get(HTTP))

@@ -1,0 +1,43 @@
+"""Tests that no second cluster forms in the founding scenarios, and that the scenarios catch each mutant."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import pytest
+
+from tests.simulation.founding.mutants import MUTANTS
+from tests.simulation.founding.scenarios import SCENARIOS, majority_is_wiped
+from tests.simulation.founding.world import Scenario, Violation, simulate
+from tests.support.tiers import quick_first, with_seeds
+
+MUTANT_SEEDS = 40
+
+
+def violation(scenario: Scenario, seed: int) -> str:
+    """Return the rule that a run breaks, or an empty string."""
+    try:
+        simulate(scenario, seed)
+    except Violation as error:
+        return str(error)
+    return ""
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+@with_seeds(1, 20)
+def test_nodes_keep_one_cluster_or_keep_two_apart(scenario: Scenario, seeds: range) -> None:
+    for seed in seeds:
+        assert not violation(scenario, seed), f"seed {seed}"
+
+
+@pytest.mark.parametrize("name", quick_first(3, MUTANTS))
+def test_scenarios_catch_founding_mutant(name: str) -> None:
+    mutant = MUTANTS[name]
+    with ExitStack() as stack:
+        for each in mutant.patches:
+            stack.enter_context(each)
+        assert any(mutant.violation in violation(mutant.scenario, seed) for seed in range(MUTANT_SEEDS))
+
+
+def test_seed_determines_the_run() -> None:
+    assert simulate(majority_is_wiped, 0) == simulate(majority_is_wiped, 0)
