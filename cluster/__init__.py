@@ -3,7 +3,7 @@
 Start reading at node.py, whose ClusterNode is the interface to the server, and at assembly.py, which shows how the
 components fit together. The subpackages form layers, and each imports only from the layers below it:
 
-    identity                                                   which cluster the node belongs to; above node.py
+    identity                                                   which cluster the node belongs to (it uses node.py)
     outbox                                                     weak increments and appends that wait for a quorum
     history                                                    policies for prefixes, and the history of keys
     rebalancing, snapshots, transactions, watching, tracing    features that are built on reads and writes

@@ -28,8 +28,8 @@ class ClusterClaim(msgspec.Struct, frozen=True, array_like=True):
     """The HOST:PORT of the node's peer port."""
     is_founded: bool = False
     """True if the node has passed a startup check in this cluster, or is recovering its state from it."""
-    has_data: bool | None = False
-    """True if the node stores a write. It is None for an older release, which does not say."""
+    has_data: bool = False
+    """True if the node stores a write."""
     is_changed: bool = False
     """True if the cluster's membership was ever changed."""
     is_alone: bool = False
@@ -40,7 +40,6 @@ class ClusterClaim(msgspec.Struct, frozen=True, array_like=True):
     It is empty while the data directory is new or the node is recovering.
     """
     cluster_name: str = ""
-    """Empty for an older release."""
 
 
 _decode_informants = msgspec.msgpack.Decoder(dict[str, tuple[str, bool]]).decode
@@ -150,7 +149,7 @@ class FoundingCheck:
         if are_separate(own, claim) or (own.is_alone and self.other_cluster):
             return True
         separate_ids = {self.claims[name].cluster_id for name in self.separate_nodes(own) if name in listed}
-        return own.cluster_id in separate_ids and claim.has_data is not None and not share_a_directory(own, claim)
+        return own.cluster_id in separate_ids and not share_a_directory(own, claim)
 
     def give_way(self, own: ClusterClaim, listed: Collection[str]) -> str | None:
         """Leave a cluster without data for a second cluster, after all listed members have been asked.
@@ -161,13 +160,13 @@ class FoundingCheck:
         Return the name of a member of the second cluster if this node is a member of that cluster too, and must now
         recover. Otherwise the members of the second cluster enter `other_cluster`.
         """
-        if own.has_data or own.is_changed or any(each.has_data is not False for each in self._own_cluster(own)):
+        if own.has_data or own.is_changed or any(each.has_data for each in self._own_cluster(own)):
             return None
         for name in self.separate_nodes(own):
             claim = self.claims[name]
             is_known = name in listed or claim.cluster_id == own.cluster_id or own.is_alone
-            is_related = is_known and claim.cluster_name in ("", own.cluster_name)
-            if is_related and (claim.has_data is not False or claim.is_changed):
+            is_related = is_known and claim.cluster_name == own.cluster_name
+            if is_related and (claim.has_data or claim.is_changed):
                 if claim.cluster_id == own.cluster_id and not own.is_alone:
                     return name
                 self.other_cluster[name] = claim.peer

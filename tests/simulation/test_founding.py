@@ -7,9 +7,9 @@ from contextlib import ExitStack
 import pytest
 
 from tests.simulation.founding.mutants import MUTANTS
-from tests.simulation.founding.scenarios import SCENARIOS, majority_is_wiped
+from tests.simulation.founding.scenarios import SCENARIOS, all_but_one_are_replaced_in_turn, majority_is_wiped
 from tests.simulation.founding.world import Scenario, Violation, simulate
-from tests.support.tiers import quick_first, with_seeds
+from tests.support.tiers import extended, quick_first, with_seeds
 
 MUTANT_SEEDS = 40
 
@@ -23,7 +23,9 @@ def violation(scenario: Scenario, seed: int) -> str:
     return ""
 
 
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize(
+    "scenario", [extended(each) if each is all_but_one_are_replaced_in_turn else each for each in SCENARIOS]
+)
 @with_seeds(1, 20)
 def test_nodes_keep_one_cluster_or_keep_two_apart(scenario: Scenario, seeds: range) -> None:
     for seed in seeds:
