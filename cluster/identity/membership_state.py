@@ -10,13 +10,12 @@ from kvstore.cluster.identity.joining import Joiner
 from kvstore.cluster.identity.settings import IdentitySettings
 from kvstore.cluster.identity.stored_identity import load_topology, plan_start, separate_directory_error
 from kvstore.cluster.link.discovery import DiscoveryFailure
-from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, NodeIdentity
+from kvstore.cluster.link.handshake import CHANGED_MEMBERSHIP_VERSION, PROTOCOL_VERSION, HandshakeRejected, NodeIdentity
 from kvstore.cluster.link.tls import TlsProvider
 from kvstore.cluster.membership.directory_state import DirectoryState
 from kvstore.cluster.membership.membership import FORMING, Membership
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.model.addresses import HostPort
-from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.storage.engine import DatabasePreview, StorageEngine
 from kvstore.storage.group_commit import GroupCommit
@@ -51,7 +50,7 @@ async def check_database(
 
 def _identity_of(settings: IdentitySettings, topology: Topology, process: str) -> NodeIdentity:
     return NodeIdentity(
-        REBALANCING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION,
+        CHANGED_MEMBERSHIP_VERSION if topology.is_changed else PROTOCOL_VERSION,
         topology.cluster_id,
         settings.name,
         process,

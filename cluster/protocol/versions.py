@@ -11,4 +11,3 @@ LATEST_PROTOCOL = 22
 """The protocol of release 0.7.0."""
 FIRST_NEW_TAG = 200
 """Requests that LATEST_PROTOCOL adds have tags from this one on, by which the link keeps them from older peers."""
-REBALANCING_PROTOCOL = 5
