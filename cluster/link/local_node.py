@@ -72,7 +72,6 @@ class LocalNode:
 
     The arguments are the peer's node id, its boot id (random for each process start) and its count of disk commits.
     """
-    on_peer_restart: Callable[[int], None] = lambda node_id: None
     on_protocol: Callable[[int, int], None] = lambda node_id, protocol: None
     """Receives the node id and the protocol version of a peer, before a new connection carries a request to it."""
     on_identity: Callable[[int, NodeIdentity], None] = lambda node_id, identity: None
