@@ -111,7 +111,6 @@ class ClusterView:
         store = partial(cluster.commits.set_metadata, HTTP_ADDRESSES)
         self._addresses = KnownAddresses(cluster.engine.metadata.get(HTTP_ADDRESSES), state.topology, store)
         transport.local.on_identity = self._addresses.record
-        transport.local.on_protocol = cluster.gate.note_protocol
         state.subscribe(self._follow_topology)
 
     def _follow_topology(self) -> None:

@@ -219,6 +219,7 @@ class Node:
             rejection_reason=self._rejection_reason,
             commit_position=lambda: self._cluster.state_loss.commit_position(),  # noqa: PLW0108
             on_replies=lambda *position: self._cluster.state_loss.peers.note_commit_sequence(*position),  # noqa: PLW0108
+            on_protocol=lambda *announced: self._cluster.gate.note_protocol(*announced),  # noqa: PLW0108
             on_topology=self._on_peer_topology,
             on_discovery=self._on_discovery,
             recorder=self._recorder,
