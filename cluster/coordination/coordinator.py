@@ -32,6 +32,7 @@ from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import Merge, PutChange, highest_fence_seen, live_version
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.erasures import ERASURES_KEY
 from kvstore.cluster.model.history import HISTORY_PREFIX
 from kvstore.cluster.model.requests import (
     Conflict,
@@ -192,8 +193,8 @@ class Coordinator:
         return is_writable and not peer_health.own_sickness
 
     def _check_request(self, request: WriteRequest) -> NoDiskSpace | ReplicasUnavailable | None:
-        """A history is written outside a transaction only to make it smaller, which frees space."""
-        needs_disk_space = request.value is not None and not request.key.startswith(HISTORY_PREFIX)
+        """A history is written outside a transaction only to make it smaller. The list of erasures is bounded."""
+        needs_disk_space = request.value is not None and not request.key.startswith((HISTORY_PREFIX, ERASURES_KEY))
         rejection = self.check_writable(request.needed, needs_disk_space=needs_disk_space)
         if rejection is None and needs_disk_space and not self._space.fits(len(request.value or b"")):
             return NoDiskSpace(NO_SPACE_FOR_VALUE)

@@ -4,7 +4,14 @@ import re
 
 from tests.support.repository import ROOT
 
-PACKAGES = ("kvstore/client", "kvstore/backends", "kvstore/engines", "kvstore/integrations", "storage/shared_file")
+PACKAGES = (
+    "kvstore/client",
+    "kvstore/backends",
+    "kvstore/engines",
+    "kvstore/integrations",
+    "kvstore/scheduling",
+    "storage/shared_file",
+)
 FORK_HANDLING = re.compile(r"\b(getpid|register_at_fork|post_fork_hook|Py_IncRef)\b")
 EXCEPTIONS = {
     ("kvstore/backends/cluster/transport/sockets.py", "register_at_fork"),  # An idle child must close its copies too.

@@ -24,7 +24,7 @@ Row = tuple[str, int]
 
 
 def _archive(commit: str) -> bytes:
-    command = ["git", "-C", ROOT, "archive", "--end-of-options", commit, "cli", "cluster", "kvstore", "storage"]
+    command = ["git", "-C", ROOT, "archive", "--end-of-options", commit]
     git = subprocess.run(command, capture_output=True, check=False)
     if git.returncode:
         raise click.UsageError(f"Cannot read the commit {commit}: {git.stderr.decode().strip()}")
@@ -32,7 +32,7 @@ def _archive(commit: str) -> bytes:
 
 
 def _measure(archive: bytes | None, rows: Sequence[Row], calls: int, unit: str) -> list[Work]:
-    """Measure the product in an archive, or else that of the working tree, which always provides the benchmark."""
+    """Measure an archive, or else the working tree. Each runs its own benchmark, which depends on its internals."""
     with tempfile.TemporaryDirectory() as directory:
         if archive is not None:
             subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)

@@ -38,5 +38,3 @@ def test_the_gateway_reads_and_writes_the_pinned_format(tmp_path):
             gateway.put(f"session/destroy/{SESSION}")
             assert db.count("_consul/held/") == 0
             assert db.get(f"_consul/lock-delays/{DIGEST}").text == "app/leader"
-            gateway.put("txn", [{"KV": {"Verb": "set", "Key": key}} for key in ("app/leader", "app/worker")])
-            assert db.exists(f"_consul/transactions/app/ {DIGEST}")

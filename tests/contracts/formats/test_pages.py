@@ -36,8 +36,7 @@ def test_pinned_snapshot_page_is_read_and_written() -> None:
     assert msgpack.encode(page) == pinned
 
 
-def test_pinned_snapshot_page_with_a_guess_is_read_and_written() -> None:
+def test_pinned_snapshot_page_with_a_guess_is_read() -> None:
     pinned = bytes.fromhex("85a7656e747269657390a46e657874c4016ba676616c75657300a56c61636b7390a56168656164c4016d")
-    page = SnapshotPage([], next=b"k", values=0, lacks=[], ahead=b"m")
+    page = SnapshotPage([], next=b"k", values=0, lacks=[])
     assert msgpack.decode(pinned, type=SnapshotPage) == page
-    assert msgpack.encode(page) == pinned

@@ -8,8 +8,10 @@ from __future__ import annotations
 import lzma
 from pathlib import Path
 
+import pytest
 from msgspec import msgpack
 
+from kvstore import OutcomeUnknown
 from kvstore.api.headers.sessions import SessionVersions
 from kvstore.api.paths import GENERATED_KEY_PREFIX
 from kvstore.backends.file.store import FileStore
@@ -120,4 +122,7 @@ def test_pinned_file_still_serves_its_change_log_and_idempotency_records(tmp_pat
     (file := tmp_path / "db").write_bytes(lzma.decompress(Path(__file__).with_name("watched.db.xz").read_bytes()))
     with Client(FileStore(file, clock=FrozenClock())) as db, db.watch("", after="2-f2ca5b30") as watch:
         assert next(iter(watch)).key == "n"
-        assert db.incr("n", 5, idempotency_key="once") == 5
+        before = db.get("n").version
+        with pytest.raises(OutcomeUnknown, match="cannot be compared"):  # The record has no current fingerprint.
+            db.incr("n", 5, idempotency_key="once")
+        assert db.get("n").version == before

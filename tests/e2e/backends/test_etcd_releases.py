@@ -162,7 +162,9 @@ def test_keys_written_by_earlier_kvstore_releases_are_readable(
         ("n", "text/plain; charset=utf-8"),
     ]
     assert (get_existing(db, "k").text, db.vote("v", "late").value, db.lock_info("l").fence) == ("7", 1, fence)
-    assert (db.incr("n", idempotency_key="once"), get_existing(db, "n").text) == (1, "1")
+    with pytest.raises(kvstore.OutcomeUnknown, match="cannot be compared"):  # The record has no current fingerprint.
+        db.incr("n", idempotency_key="once")
+    assert get_existing(db, "n").text == "1"
     assert stored_keys(etcd) == sample
     db.put("new", "")
     assert stored_keys(etcd)[FORMAT] == '{"version":1}'
