@@ -35,7 +35,7 @@ from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.transactions.history_transaction import HistoryTransaction, KeyChange
 from kvstore.cluster.transactions.outcomes import PendingTransaction, TransactionRequest
-from kvstore.cluster.transactions.transaction import Check, Obstacle, Propose
+from kvstore.cluster.transactions.transaction import Check, Obstacle, Propose, SharedDecision
 from kvstore.storage.ballot import NONE, node_id_of
 from kvstore.storage.record import Record
 
@@ -77,8 +77,9 @@ class BatchTransaction(HistoryTransaction):
         propose: Propose,
         check: Check,
         majority: int,
+        group: SharedDecision | None = None,
     ) -> None:
-        super().__init__(request, attempt, propose, check, majority)
+        super().__init__(request, attempt, propose, check, majority, group)
         self._batch = batch
         self._before: dict[bytes, Record | None] = {}
 

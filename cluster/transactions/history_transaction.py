@@ -21,7 +21,15 @@ from kvstore.cluster.model.operations import AtomicOperation, SetAction, is_touc
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.transactions.outcomes import Recording, TransactionRequest
-from kvstore.cluster.transactions.transaction import GROUP_BYTES_MAX, Check, Observe, Obstacle, Propose, Transaction
+from kvstore.cluster.transactions.transaction import (
+    GROUP_BYTES_MAX,
+    Check,
+    Observe,
+    Obstacle,
+    Propose,
+    SharedDecision,
+    Transaction,
+)
 from kvstore.storage.record import Record
 
 _READ_HEAD = Observe(waits=True, may_be_stale=True)
@@ -36,11 +44,17 @@ class KeyChange(Struct, frozen=True):
 
 class HistoryTransaction(Transaction):
     def __init__(
-        self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check, majority: int
+        self,
+        request: TransactionRequest,
+        attempt: TxnAttempt,
+        propose: Propose,
+        check: Check,
+        majority: int,
+        group: SharedDecision | None = None,
     ) -> None:
         covered = request.history.coverage if request.history else ()
         self._sizes = defaultdict(int, dict.fromkeys(covered, 0) | dict(request.stored_sizes))
-        super().__init__(replace(request, stored_sizes=self._sizes), attempt, propose, check, majority)
+        super().__init__(replace(request, stored_sizes=self._sizes), attempt, propose, check, majority, group)
         self._changes: dict[bytes, list[KeyChange]] = {}
         """The changes of each locked key whose history has not been read yet. Only a batch has several for a key."""
         self._prepared: list[tuple[PreparedChange, Recording, list[KeyChange]]] = []

@@ -27,13 +27,15 @@ An intent contains the key's value, and the keys of one transaction can hold mor
 therefore handles a group of keys at a time, and the coordinator keeps only the version and the results of each key.
 
 A request with an idempotency key is a transaction whose record key is derived from the idempotency key. Only one of all
-its attempts, including client retries, can store the outcome.
+its attempts, including client retries, can store the outcome. Transactions without one can share their decide phase
+(group.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
 from math import inf
+from typing import Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -46,6 +48,7 @@ from kvstore.cluster.model.intents import (
     TxnApplied,
     TxnAttempt,
     TxnOutcome,
+    TxnRecord,
     Unconfirmed,
     WriteIntent,
     intent_of,
@@ -99,6 +102,16 @@ CheckLocally = Callable[[Mapping[bytes, ReadBackResult]], Unconfirmed | None]
 """A function that begins a Check, which the commit then finishes. It returns None if a whole Check is needed."""
 
 
+class SharedDecision(Protocol):
+    """The decide phase of an attempt that is a member of a group (group.py)."""
+
+    async def commit(self, step: CommitOrAbort) -> TxnRecord | None:
+        """Do as store_outcome() does. If the group has left this member out, return a record without an outcome."""
+
+    def leave(self) -> None:
+        """Tell the group not to wait for this member."""
+
+
 class Transaction:
     """Runs one attempt of a transaction: locks the keys, confirms the locks, commits, and unlocks the keys.
 
@@ -106,9 +119,16 @@ class Transaction:
     """
 
     def __init__(
-        self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check, majority: int
+        self,
+        request: TransactionRequest,
+        attempt: TxnAttempt,
+        propose: Propose,
+        check: Check,
+        majority: int,
+        group: SharedDecision | None = None,
     ) -> None:
         self._request = request
+        self._group = group
         self.attempt = attempt
         self._propose = propose
         self._check = check
@@ -173,6 +193,8 @@ class Transaction:
             (self._is_change and obstacle is None) or self._request.idempotency_key is not None
         ):
             return await self._decide(result, unconfirmed, may_unlock_later)
+        if self._group is not None:
+            self._group.leave()
         if isinstance(result, TxnApplied) and may_unlock_later and self._is_small():
             self.late_unlocks = _resolve_steps(self.attempt, self.intents, None)
         else:
@@ -205,7 +227,7 @@ class Transaction:
             steps = [
                 (key, Observe(has_priority or not (locks or self.intents)))
                 if key in unlocked_keys
-                else (key, self._lock_step(key, is_alone=len(locks) == 1))
+                else (key, self._lock_step(key, is_alone=len(locks) == 1 and self._group is None))
                 for key in round_keys
             ]
             obstacles = [
@@ -333,10 +355,10 @@ class Transaction:
         commit = CommitOrAbort(self.attempt, proposed)
         if unconfirmed is not None:
             commit = CommitOrAbort(self.attempt, if_confirmed=(unconfirmed, proposed))
-        (outcome,) = await self._propose([(self.attempt.record_key, commit)])
-        if not isinstance(outcome, ReadBackResult) or is_intent(outcome.record):
+        stored = await (store_outcome(commit, self._propose) if self._group is None else self._group.commit(commit))
+        if stored is None:
             return Unknown(needed, 0, (), version)  # The next request that finds an intent resolves it.
-        txn_outcome = txn_record_of(outcome.record).outcome
+        txn_outcome = stored.outcome
         is_ours = txn_outcome is not None and txn_outcome.number == proposed.number
         if is_ours and versions and may_unlock_later and self._is_small():
             self._has_committed = True
@@ -375,15 +397,22 @@ class Transaction:
         return tuple(self._operations_by_key[key])
 
 
+async def store_outcome(step: CommitOrAbort, propose: Propose) -> TxnRecord | None:
+    """Propose a commit or an abort. Return the transaction record after it, or None if that is unknown."""
+    (outcome,) = await propose([(step.attempt.record_key, step)])
+    if not isinstance(outcome, ReadBackResult) or is_intent(outcome.record):
+        return None
+    return txn_record_of(outcome.record)
+
+
 async def resolve(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
     """Unlock `key` on behalf of the coordinator whose transaction locked it. Return True if that certainly succeeded.
 
     The transaction is aborted unless it has already committed, so this function is safe to call at any time.
     """
-    (outcome,) = await propose([(attempt.record_key, CommitOrAbort(attempt))])
-    if not isinstance(outcome, ReadBackResult) or is_intent(outcome.record):
+    if (stored := await store_outcome(CommitOrAbort(attempt), propose)) is None:
         return False
-    (outcome,) = await propose(_resolve_steps(attempt, [key], txn_record_of(outcome.record).outcome))
+    (outcome,) = await propose(_resolve_steps(attempt, [key], stored.outcome))
     return isinstance(outcome, ReadBackResult)
 
 
