@@ -19,6 +19,7 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     import keyword
     import os
     import traceback
+    from typing import TYPE_CHECKING
 
     import click
     from click.core import ParameterSource
@@ -28,25 +29,18 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     from kvstore.cli.common.global_options import CliOptions
     from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT, OUTPUT_HELP, credentials_options, file_option, option
     from kvstore.cli.common.terminal.output import OutputFailed, note, prepare_streams, sync_stdout
+    from kvstore.cli.summaries import SUMMARIES, SUMMARIES_BY_HEADING
     from kvstore.errors import KvstoreError
     from kvstore.output_files import NotSynced
     from kvstore.process.platforms import IS_POSIX
     from kvstore.tools.errors import ToolFailed, describe_error
 
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
 ATOMIC_COMMANDS = ("incr", "append", "touch", "getset")
 """The commands of the atomic operations. Importing their table (kvstore/api/operations.py) would slow every command."""
-COMMANDS_BY_HEADING = {
-    "Run nodes": ("dev", "serve", "demo"),
-    "Read and write keys": ("put", "get", "delete", "list", "exists", "count", *ATOMIC_COMMANDS, "txn", "watch"),
-    "Coordinate programs": ("lock", "elect", "vote", "consul"),
-    "Manage history and space": ("history", "rollback", "policy", "usage"),
-    "Administer a cluster": ("status", "top", "health", "cluster", "token", "certs"),
-    "Move data": ("backup", "restore", "import", "export", "copy", "promote", "demote"),
-    "Test a cluster": ("loadtest", "verify"),
-    "Find and repair faults": ("trace", "replicas", "repair", "check", "put-back"),
-}
-"""All commands, as `--help` lists them."""
-COMMANDS = tuple(name for names in COMMANDS_BY_HEADING.values() for name in names)
+COMMANDS = tuple(SUMMARIES)
 COMMANDS_WITH_FILE_SUPPORT = (
     *("put", "get", "delete", "list", "exists", "count", "usage", *ATOMIC_COMMANDS, "txn", "watch"),
     *("lock", "vote", "elect", "consul", "import", "export", "health", "history", "rollback", "policy"),
@@ -88,10 +82,18 @@ class LazyGroup(click.Group):
         """Write the commands under their headings, with all summaries in one column."""
         name_width = max(map(len, COMMANDS))
         summary_width = formatter.width - name_width - 6  # click leaves the same margin.
-        for heading, names in COMMANDS_BY_HEADING.items():
-            rows = [(name.ljust(name_width), _load_command(name).get_short_help_str(summary_width)) for name in names]
+        for heading, names in SUMMARIES_BY_HEADING.items():
+            rows = [(name.ljust(name_width), _summary_only(name).get_short_help_str(summary_width)) for name in names]
             with formatter.section(heading):
                 formatter.write_dl(rows)
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
+        """Return the commands and options that start with `incomplete`. click's method would import each command."""
+        from click.shell_completion import CompletionItem  # noqa: PLC0415 - imported on demand to start faster
+
+        names = [name for name in COMMANDS if name.startswith(incomplete)]
+        commands = [CompletionItem(name, help=_summary_only(name).get_short_help_str()) for name in names]
+        return commands + click.Command.shell_complete(self, ctx, incomplete)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -104,6 +106,11 @@ class LazyGroup(click.Group):
             if hint := command_hint(name, COMMANDS):
                 raise click.UsageError(f"No such command {name!r}. {hint}", ctx)
         return super().resolve_command(ctx, args)
+
+
+def _summary_only(name: str) -> click.Command:
+    """Return a command that has only the summary of the named one, which click shortens to the available width."""
+    return _windows_stub(name) if name in POSIX_ONLY and not IS_POSIX else click.Command(name, help=SUMMARIES[name])
 
 
 def _load_command(name: str) -> click.Command:

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 import kvstore
 from kvstore.api.operations import ATOMIC, OPERATIONS, Operands, OperationSpec
 from kvstore.cli.main import ATOMIC_COMMANDS
+from kvstore.cli.summaries import SUMMARIES
 from kvstore.cluster.model.operations import Action
 from kvstore.server.http.responses.problems import OPENAPI_JSON
 from kvstore.values import operations
@@ -80,6 +81,8 @@ def _check_interfaces(spec: OperationSpec) -> Iterator[str]:
         yield f"kvstore/client/sync/client.py: there is no method {spec.name}()"
     if spec.name not in ATOMIC_COMMANDS:
         yield f"cli/main.py: {spec.name} is not in ATOMIC_COMMANDS"
+    if spec.name not in SUMMARIES:
+        yield f"cli/summaries.py: {spec.name} is not in SUMMARIES_BY_HEADING"
     if find_spec(f"kvstore.cli.commands.{spec.name}") is None:
         yield f"cli/commands/{spec.name}.py: the command does not exist"
     texts = json.loads(OPENAPI_JSON)["paths"].get(spec.path + "{key}")

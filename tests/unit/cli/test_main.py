@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from click.testing import CliRunner
 from kvstore.cli import main as program
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.main import COMMANDS
+from kvstore.cli.summaries import SUMMARIES
 from kvstore.errors import NoNodeReachable, OutcomeUnknown
 from tests.support.cli_runner import Cli
 from tests.support.repository import ROOT
@@ -74,6 +76,35 @@ def test_help_lists_each_command_once_under_a_heading() -> None:
     assert listed["Test a cluster"] == ["loadtest", "verify"]
 
 
+def test_each_listed_summary_is_the_first_sentence_of_its_commands_help() -> None:
+    loaded = commands()
+    assert {name: loaded[name].get_short_help_str(limit=120) for name in COMMANDS} == SUMMARIES
+
+
+@pytest.mark.parametrize(
+    ("arguments", "variables", "printed"),
+    [
+        (["--help"], {}, SUMMARIES["get"]),
+        (["stauts"], {}, "Did you mean `kvstore status`?"),
+        ([], {"_KVSTORE_COMPLETE": "zsh_complete", "COMP_WORDS": "kvstore ", "COMP_CWORD": "1"}, SUMMARIES["get"]),
+    ],
+    ids=["help", "mistyped command", "shell completion"],
+)
+def test_listing_or_suggesting_commands_imports_none_of_them(
+    arguments: list[str], variables: dict[str, str], printed: str
+) -> None:
+    script = """
+import atexit, sys
+from kvstore.cli.main import main
+atexit.register(lambda: print([name for name in sys.modules if name.startswith("kvstore.cli.commands")]))
+main()
+"""
+    command = [sys.executable, "-c", script, *arguments]
+    result = subprocess.run(command, env=os.environ | variables, capture_output=True, check=False, text=True)
+    assert printed in result.stdout + result.stderr
+    assert result.stdout.splitlines()[-1] == "[]"
+
+
 @pytest.mark.parametrize(
     "arguments",
     quick_first(2, [["--help"], ["serve", "--help"], ["dev", "--help"], ["lock", "run", "--help"], ["demo", "--help"]]),
@@ -103,7 +134,12 @@ def test_signal_handling_module_imports_nothing_slow() -> None:
 
 @pytest.mark.parametrize(
     ("typed", "offered"),
-    [("kvstore loc", {"lock"}), ("kvstore lock re", {"release", "renew"}), ("kvstore get k --consistency w", {"weak"})],
+    [
+        ("kvstore loc", {"lock"}),
+        ("kvstore --end", {"--endpoints"}),
+        ("kvstore lock re", {"release", "renew"}),
+        ("kvstore get k --consistency w", {"weak"}),
+    ],
 )
 def test_shell_completion_offers_commands_and_choices(typed: str, offered: set[str]) -> None:
     *words, prefix = typed.split()
