@@ -40,6 +40,8 @@ class UpgradeGate:
         self._topology = topology
         self._is_alive = is_alive
         self._store = store
+        self.on_release_change: Callable[[], None] = lambda: None
+        """Is called when the entries change in a cluster in which a member has, or has had, PREVIOUS_PROTOCOL."""
         self.is_open = False
         """True if all members have LATEST_PROTOCOL."""
         self.protocols: dict[int, int] = {}
@@ -86,6 +88,8 @@ class UpgradeGate:
         self._apply(generations)
         if self.generations != before:
             self._store(msgspec.json.encode(self.generations))
+            if max(self.generations.values(), default=1) > 1:
+                self.on_release_change()
 
     def _apply(self, generations: dict[int, int]) -> None:
         members = self._topology().by_node_id

@@ -294,6 +294,8 @@ class Unknown(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
     """True if the write was refused because its request id (idempotency key) was already used for a different
     operation.
     """
+    is_id_forgotten: bool = False
+    """True if the write's request id is so old that no attempt can find out whether an earlier one was applied."""
 
 
 class TimedOut(msgspec.Struct, frozen=True, array_like=True, gc=False):

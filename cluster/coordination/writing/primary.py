@@ -405,7 +405,8 @@ class Primary:
         change = write.change
         names = topology.names(result.node_ids)
         if isinstance(result, Uncertain):
-            self.finish(write, Unknown(batch.needed, len(names), names, result.version or None, result.is_id_reused))
+            causes = result.is_id_reused, result.is_id_forgotten
+            self.finish(write, Unknown(batch.needed, len(names), names, result.version or None, *causes))
             return
         record = result.record
         is_chosen = type(result) is Chosen

@@ -99,6 +99,8 @@ class Uncertain(msgspec.Struct, frozen=True, gc=False):
     """True if the write was never proposed, because its request id was already used for a different operation on the
     key.
     """
+    is_id_forgotten: bool = False
+    """True if the key's request log may have dropped the write's request id or its result."""
 
 
 Steps = Generator[SendRequest | Backoff, Replies, Chosen | ChangeRejected | Uncertain]
@@ -204,9 +206,8 @@ class Proposer:
             may_expire = base is not None and may_expire_under(ballot, self.key, base)
             base = self.with_reader_fence(self.with_expiry_applied(base) if may_expire else base, ballot)
             if isinstance(step := self._apply_once(base, ballot), retries.RequestStatus):
-                return Uncertain(
-                    NONE, (), is_id_reused=step is retries.RequestStatus.REUSED and not self.may_be_applied
-                )
+                is_reused = step is retries.RequestStatus.REUSED and not self.may_be_applied
+                return Uncertain(NONE, (), is_reused, is_id_forgotten=step is retries.RequestStatus.UNKNOWN)
             base, record = step
             is_changed = base is not reported or self.may_be_applied
             if is_changed or self.sent is not None:

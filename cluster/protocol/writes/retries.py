@@ -147,7 +147,10 @@ def _appended(log: RequestLog | None, request_id: RequestId, result: int | bytes
         return RequestLog((new,))
     client = request_id.client
     finished_below = request_id.finished_below
-    entries = [entry for entry in log.entries if entry.id.number >= finished_below or entry.id.client != client]
+    if finished_below:
+        entries = [entry for entry in log.entries if entry.id.number >= finished_below or entry.id.client != client]
+    else:  # A UUID finishes no other request, and a hot key has a long log of them.
+        entries = list(log.entries)
     entries.append(new)
     retention_ms = LONG_LOG_RETENTION_MS if len(entries) > LONG_LOG else RETENTION_MS
     return _pruned(entries, log.forgotten_ms, request_id.created_ms - retention_ms)

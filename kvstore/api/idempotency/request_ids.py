@@ -27,6 +27,9 @@ REQUEST_ID_NAMES = {"put": "set", "delete": "set", "incr": "add"}
 """The operations that have another name in the checksum of a request id. Replicas store it, so never change them."""
 _FIELDS = re.compile(re.escape(PREFIX) + "-".join(["([0-9a-f]{1,15})"] * 4))
 _DATED_KEY = re.compile(re.escape(GENERATED_KEY_PREFIX) + "[0-9a-f]{32}-at-([0-9a-f]{1,15})")
+_UUID7 = re.compile("[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}", re.IGNORECASE | re.ASCII)
+UUID_LEAD_MS = 50
+"""A UUID counts as created this long before its time, so that a client whose clock is slightly ahead need not wait."""
 _HEXADECIMAL = (16, 16, 16, 16)
 _CREATED_MS = range(EPOCH_MS + 1, EPOCH_MS + (1 << 40))
 
@@ -54,3 +57,19 @@ def parse(text: str, checksum: int) -> RequestId | None:
     client, number, created_ms, finished_below = map(int, fields.groups(), _HEXADECIMAL)
     is_valid = created_ms in _CREATED_MS and finished_below <= number
     return RequestId(client, number, created_ms, finished_below, checksum) if is_valid else None
+
+
+def is_uuid7(text: str) -> bool:
+    return _UUID7.fullmatch(text) is not None
+
+
+def from_uuid7(text: str, checksum: int) -> RequestId:
+    """Return the request id for a version 7 UUID (RFC 9562). Replicas store it, so never change the mapping.
+
+    The client and the number together hold all bits that can differ, because a generator may fill the random bits with
+    a counter that starts again in each millisecond. No client of the Python format has bit 62 set.
+    """
+    bits = int(text.replace("-", ""), 16)
+    unix_ms = bits >> 80
+    client, number = 1 << 62 | bits & (1 << 62) - 1, unix_ms << 12 | bits >> 64 & 0xFFF
+    return RequestId(client, number, unix_ms - UUID_LEAD_MS, 0, checksum)

@@ -17,7 +17,7 @@ from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
 from kvstore.cluster.membership.sickness import SICKNESS_DESCRIPTIONS, Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.writes.retries import LONG_LOG_RETENTION_MS
+from kvstore.cluster.protocol.writes.retries import LONG_LOG_RETENTION_MS, RETENTION_MS
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.member.broken_links import BrokenLinkView, describe_links
@@ -108,6 +108,9 @@ class ClusterView:
         self.gate = cluster.gate
         self.restore_status = cluster.restore_status
         self.cluster_time_ms = cluster.ballots.cluster_time_ms
+        self.mixed_until_ms = self.cluster_time_ms()
+        """A node of the previous release may have had an attempt of a request whose id has a time up to this one."""
+        self.gate.on_release_change = self._note_release_change
         store = partial(cluster.commits.set_metadata, HTTP_ADDRESSES)
         self._addresses = KnownAddresses(cluster.engine.metadata.get(HTTP_ADDRESSES), state.topology, store)
         transport.local.on_identity = self._addresses.record
@@ -116,6 +119,10 @@ class ClusterView:
     def _follow_topology(self) -> None:
         self.topology = self._membership.topology
         self.is_outside_cluster = self._not_serving_reason() is not None
+
+    def _note_release_change(self) -> None:
+        """Allow a margin, because the previous release accepts a UUID from a client whose clock is far ahead."""
+        self.mixed_until_ms = self.cluster_time_ms() + RETENTION_MS
 
     def mark_started(self) -> None:
         """Begin the periods PEER_WAIT_S and DNS_WAIT_S, in which this node's readiness waits for its peers."""

@@ -21,10 +21,6 @@ from kvstore.server.http.responses.problems import Problem, idempotency_key_reus
 from kvstore.storage.request_log import RequestId
 
 DELETE_WITHOUT_KEY = "the disk is too full for an idempotency record; retry the delete without an Idempotency-Key"
-RETRY_WITH_SAME_KEY = (
-    "The write may have been applied, or may still be. To find out, retry with the same Idempotency-Key."
-)
-"""The advice in the error response to a write that has an idempotency key and an unknown outcome."""
 _KEY = re.compile("[ -~]{1,255}")
 
 
@@ -43,7 +39,29 @@ def key_in_header(context: RequestContext) -> str:
     return key
 
 
+def uuid_of(context: RequestContext) -> str | None:
+    """Return the version 7 UUID that a single-key write with `idempotency=logged` has as its key. Raises BadRequest."""
+    if context.params.idempotency != request_ids.LOGGED or context.route is None or context.route.parse_name is None:
+        return None
+    keys = context.request.headers.getall(IDEMPOTENCY_KEY, ())
+    if len(keys) != 1 or not request_ids.is_uuid7(key := keys[0].strip('"')):
+        return None
+    if context.params.level is not Level.STRONG:
+        reject_weak_automatic_key(context)
+    return key
+
+
 def idempotency_key_of(context: RequestContext, fingerprint: bytes = b"") -> TxnIdempotencyKey:
+    """Return the name of a request's idempotency record. Raises BadRequest or Problem.
+
+    A write with a UUID needs a record if the request log cannot decide it. As in that log, the UUID belongs to the key.
+    """
+    if (uuid := uuid_of(context)) is None:
+        return ordinary_key_of(context, fingerprint)
+    return TxnIdempotencyKey(msgpack.encode((context.name, uuid.lower())), fingerprint, True, fingerprint)
+
+
+def ordinary_key_of(context: RequestContext, fingerprint: bytes) -> TxnIdempotencyKey:
     """Return the idempotency key of a request, scoped to the caller's access token. Raises BadRequest or Problem.
 
     To find the record of an attempt with another secret, call a function of record_pointers.py first.

@@ -21,7 +21,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.transactions.outcomes import RECORD_NEEDS_SPACE
-from kvstore.server.http.idempotency.keys import idempotency_key_of, key_in_header
+from kvstore.server.http.idempotency.keys import idempotency_key_of, key_in_header, uuid_of
 from kvstore.server.http.idempotency.replays import NoRecord, read_record
 from kvstore.server.http.parsing.conditions import IF_ABSENT
 from kvstore.server.http.pipeline.context import RequestContext
@@ -41,7 +41,7 @@ def pointer_key(token_name: str, idempotency_key: str) -> bytes:
 
 def _pointer_key_of(context: RequestContext) -> bytes | None:
     """Return the internal key of the request's pointer, or None if the request needs no pointer."""
-    if context.caller.name is None or context.params.idempotency == "auto":
+    if context.caller.name is None or context.params.idempotency == "auto" or uuid_of(context):
         return None
     key = key_in_header(context)
     return pointer_key(context.caller.name, key) if request_ids.parse(key, 0) is None else None

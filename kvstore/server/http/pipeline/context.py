@@ -214,6 +214,17 @@ class RequestContext:
         """
         self.counts_as_latency = False
 
+    async def pause(self, seconds: float) -> None:
+        """Wait without counting as load, so that admission control does not reject other requests instead."""
+        self.exclude_from_latency()
+        if (admission := self.admission) is not None:
+            admission.begin(-1)
+        try:
+            await asyncio.sleep(seconds)
+        finally:
+            if admission is not None:
+                admission.begin()
+
     def reauthenticate(self, header: str = "") -> None:
         """Check the request's access token again, because it may have been revoked during a wait. Raises Problem."""
         if (access := self.service.access) is not None:

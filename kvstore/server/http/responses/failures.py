@@ -31,6 +31,10 @@ _NotApplied = (
 Failure = _NotApplied | requests.TimedOut | requests.Unknown
 KeyRequest = requests.ReadRequest | requests.WriteRequest | requests.ListRequest
 READ_BEFORE_RETRY = "The write may have been applied, or may still be applied later. Read the key before you retry."
+RETRY_WITH_SAME_KEY = (
+    "The write may have been applied, or may still be. To find out, retry with the same Idempotency-Key."
+)
+"""The advice in the error response to a write that has an idempotency key and an unknown outcome."""
 NEEDS_STRONG = "a policy keeps the history of these keys, so they accept only strong writes; nothing was written"
 TOO_BUSY = "all nodes are up, but the cluster was too busy to finish this request in time"
 RETRY_AFTER_S_MAX = 5.0
@@ -85,6 +89,8 @@ def failure_problem(
             problem = Problem("timeout", detail, outcome="none", needed=needed, got=got)
             problem.if_overloaded = Problem("timeout", f"Overloaded: {TOO_BUSY}. {advice}", **problem.fields)
             return problem
+        case requests.Unknown(is_id_forgotten=True):
+            return request_id_forgotten("the key's request log may have dropped its result")
         case requests.Unknown():
             return idempotency_key_reused() if outcome.is_id_reused else _unknown_problem(outcome, verb, unknown_advice)
         case _:
@@ -128,6 +134,15 @@ def _unknown_problem(outcome: requests.Unknown, verb: str, advice: str) -> Probl
     return problem
 
 
+def request_id_forgotten(reason: str) -> Problem:
+    """Return the HTTP error for a write that cannot be told from a retry, so that further attempts are useless."""
+    detail = (
+        f"Outcome unknown: the request id is too old, because {reason}. If this was a retry, read the key to find out "
+        "whether the write was applied. If it was the first attempt, correct the client's clock, which is behind."
+    )
+    return Problem("outcome-unknown", detail, outcome="unknown", forgotten=True)
+
+
 def _policy_problem(violation: requests.PolicyViolation | requests.OverQuota) -> Problem:
     if isinstance(violation, requests.OverQuota):
         return Problem.from_error(quota_error(violation))
@@ -143,7 +158,8 @@ def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Excep
     A request that lists keys in order to change them passes its own `verb`, such as "deleted".
     """
     if isinstance(request, requests.WriteRequest):
-        problem = failure_problem(outcome, "written", request.condition)
+        advice = RETRY_WITH_SAME_KEY if request.request_id else READ_BEFORE_RETRY
+        problem = failure_problem(outcome, "written", request.condition, advice)
     else:
         problem = failure_problem(outcome, verb)
     acks = outcome.acks if isinstance(outcome, requests.Conflict) else getattr(outcome, "got", 0)

@@ -11,12 +11,14 @@ from itertools import chain
 from math import inf
 from time import monotonic
 from typing import Any, assert_never
+from zlib import crc32
 
 from msgspec import Raw
 from msgspec.structs import replace
 
 from kvstore.api.failures.error_mapping import operation_error, outcome_verb, rfc3339
-from kvstore.api.idempotency.request_ids import REQUEST_ID_NAMES
+from kvstore.api.idempotency.fingerprints import atomic_write_fingerprint
+from kvstore.api.idempotency.request_ids import REQUEST_ID_NAMES, from_uuid7
 from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.api.operations import Operands, OperationSpec, fingerprint_fields, spec_of_action
 from kvstore.api.paths import value_fields
@@ -41,12 +43,11 @@ from kvstore.cluster.model.requests import (
     NoDiskSpace,
     ReadOk,
     ReplicasUnavailable,
-    Unknown,
 )
 from kvstore.cluster.protocol.writes.retries import RETENTION_MS
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.server.http.handlers.copies import reject_copy_if_promoted
-from kvstore.server.http.idempotency import atomic_writes, erased_values, keys, record_pointers
+from kvstore.server.http.idempotency import atomic_writes, erased_values, keys, record_pointers, uuids
 from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay
 from kvstore.server.http.parsing.conditions import (
@@ -61,7 +62,12 @@ from kvstore.server.http.parsing.media_types import content_type_to_store
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
-from kvstore.server.http.responses.failures import READ_BEFORE_RETRY, failure_problem
+from kvstore.server.http.responses.failures import (
+    READ_BEFORE_RETRY,
+    RETRY_WITH_SAME_KEY,
+    failure_problem,
+    request_id_forgotten,
+)
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import format_receipt
 from kvstore.server.http.responses.response import REPLAYED, Response, json_response
@@ -113,7 +119,7 @@ async def write(context: RequestContext, action: Action) -> Response:
     key = context.name
     edit, preconditions = edit_of(context, action)
     level = context.params.level
-    request_id = _request_id_of(context, action) if preconditions is None else None
+    request_id = await _request_id_of(context, edit, preconditions)
     fingerprint = None if request_id else atomic_writes.fingerprint_of(context, [(key, edit)], preconditions)
     if not ((fingerprint or request_id) and isinstance(action, SetAction | AddAction | AppendAction)):
         validation.require_strong("change that depends on the value", level, "written")
@@ -157,13 +163,23 @@ def _needs_transaction(edit: AtomicOperation, result: object) -> bool:
     return is_too_large and isinstance(edit.action, SetAction) and edit.action.returns_old
 
 
-def _request_id_of(context: RequestContext, action: Action) -> RequestId | None:
+async def _request_id_of(
+    context: RequestContext, edit: AtomicOperation, preconditions: Preconditions | None
+) -> RequestId | None:
     """Return the client-generated id by which replicas detect a retry of this write.
 
-    Return None if the write has no such id, or if its value is so large that it must run as a transaction.
+    Return None if the write has no such id, or if it must run as a transaction for its conditions or its large value.
     """
-    if isinstance(action, SetAction) and action.returns_old and not fits_request_log(action.value, action.content_type):
-        # A large value usually replaces a large one. Every attempt has the same body, so all choose the same path.
+    action = edit.action
+    assert action is not None
+    # A large value usually replaces a large one. Every attempt has the same body, so all choose the same path.
+    needs_record = preconditions is not None or (
+        isinstance(action, SetAction) and action.returns_old and not fits_request_log(action.value, action.content_type)
+    )
+    if (uuid := keys.uuid_of(context)) is not None:
+        request_id = from_uuid7(uuid, crc32(atomic_write_fingerprint([(context.name, edit)])))
+        return request_id if await uuids.prepare(context, request_id) and not needs_record else None
+    if needs_record:
         return None
     name, *fields = fingerprint_fields(action)
     operand = fields[0] if fields else None
@@ -178,7 +194,7 @@ async def _getset_as_transaction(context: RequestContext, edit: AtomicOperation,
     idempotency record ensures that only one attempt is applied, and stores the previous value separately from the key.
     """
     if context.service.wall_ms() - request_id.created_ms > RETENTION_MS:  # The log can outlive the idempotency record.
-        raise failure_problem(Unknown(context.params.writes_needed, 0, (), None), "written")
+        raise request_id_forgotten("its idempotency record may have expired")
     left_s = context.params.timeout_s - (monotonic() - context.started_s)
     edit = replace(edit, request_id=None)
     fingerprint = atomic_writes.fingerprint_of(context, [(context.name, edit)])
@@ -231,7 +247,7 @@ async def transact(
             raise invalid_parameter("idempotency", keys.DELETE_WITHOUT_KEY)
         case failure:
             verb = outcome_verb(edit for _, edit in edits) if isinstance(failure, InvalidFence) else "written"
-            advice = keys.RETRY_WITH_SAME_KEY if idempotency_key else READ_BEFORE_RETRY
+            advice = RETRY_WITH_SAME_KEY if idempotency_key or edits[0][1].request_id else READ_BEFORE_RETRY
             problem = failure_problem(failure, verb, unknown_advice=advice)
             problem.receipt_header = _receipt(context, getattr(failure, "replicas", ()))
             raise problem

@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import astuple, replace
 
 from kvstore.api.failures.error_mapping import expires_in_s
-from kvstore.api.idempotency.request_ids import LOGGED
+from kvstore.api.idempotency.request_ids import LOGGED, from_uuid7
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.paths import COPY, VALUE_LENGTH
 from kvstore.api.rules.validation import invalid_parameter
@@ -37,7 +37,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.server.http.admission.value_budget import SMALL_BYTES
 from kvstore.server.http.handlers.copies import require_not_promoted
 from kvstore.server.http.handlers.keys import atomic_operations
-from kvstore.server.http.idempotency import keys
+from kvstore.server.http.idempotency import keys, uuids
 from kvstore.server.http.parsing.conditions import (
     IDEMPOTENCY_KEY,
     Preconditions,
@@ -58,6 +58,7 @@ from kvstore.server.member.cluster_operations import OnOutcome
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.storage.ballot import unix_ms_of, version_text
 from kvstore.storage.record import Record
+from kvstore.storage.request_log import RequestId
 
 _SANDBOX = "Content-Security-Policy: sandbox\r\n"
 """The header that stops a stored HTML page from running scripts in this node's origin when a browser opens it."""
@@ -166,8 +167,10 @@ def _check_headers(context: RequestContext) -> _WriteHeaders:
     return parsed
 
 
-def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes | None) -> None:
-    """Start a put, or a delete if `value` is None.
+def _write(
+    context: RequestContext, write_headers: _WriteHeaders, value: bytes | None, request_id: RequestId | None = None
+) -> None:
+    """Start a put, or a delete if `value` is None. `request_id` is given once uuids.prepare() has accepted it.
 
     A write that keeps the TTL, or that needs an idempotency record, runs as an atomic operation.
     """
@@ -178,10 +181,15 @@ def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes |
         return
     above = context.service.cluster.write_above(params.at_least) if params.at_least else 0
     has_key = bool(params.idempotency) or IDEMPOTENCY_KEY in context.request.headers
-    request_id = None
-    if has_key and not params.keep_ttl and preconditions is None:
-        request_id = keys.request_id_of(context, b"delete" if value is None else b"put", value)
-        params = context.params
+    if has_key and request_id is None and not params.keep_ttl and preconditions is None:
+        if (uuid := keys.uuid_of(context)) is None:
+            request_id = keys.request_id_of(context, b"delete" if value is None else b"put", value)
+            params = context.params
+        else:
+            request_id = from_uuid7(uuid, uuids.put_checksum(value, content_type, condition, fence, params.ttl_ms))
+            if not uuids.is_ready(context, request_id):
+                context.run_in_task(partial(_write_after_preparing, context, write_headers, value, request_id))
+                return
     if params.keep_ttl or (has_key and request_id is None):
         context.body = value or b""
         context.run_in_task(partial(atomic_operations.write, context, SetAction(value, content_type, params.keep_ttl)))
@@ -214,6 +222,12 @@ def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes |
 async def _write_unless_promoted(context: RequestContext, write_headers: _WriteHeaders, value: bytes | None) -> None:
     await require_not_promoted(context)
     _write(context, replace(write_headers, is_copy=False), value)
+
+
+async def _write_after_preparing(
+    context: RequestContext, write_headers: _WriteHeaders, value: bytes | None, request_id: RequestId
+) -> None:
+    _write(context, write_headers, value, request_id if await uuids.prepare(context, request_id) else None)
 
 
 async def _write_after_waiting(context: RequestContext, write: WriteRequest, headers: _WriteHeaders) -> None:

@@ -1,0 +1,103 @@
+"""Lets a version 7 UUID with `idempotency=logged` serve as the request id of a single-key write.
+
+The request log needs a creation time by the cluster's clock, but a UUID has the time of its client. A write therefore
+waits until that time has passed, because the primary would otherwise move its ballots ahead to it. An early time is
+safe, and only makes the request log forget the id sooner.
+
+A node of 0.6.0 takes the UUID for an ordinary idempotency key, and never looks in the request log. While such a node
+may get another attempt, or may have had one, the write first *claims* the idempotency record that 0.6.0 would use. If
+0.6.0 has written that record, the request is its retry. Otherwise the claim makes 0.6.0 refuse all other attempts. This
+release applies the write in the same way with and without a claim, so its nodes need not agree about the upgrade.
+"""
+
+from __future__ import annotations
+
+from time import monotonic
+from zlib import crc32
+
+from msgspec import msgpack
+from msgspec.structs import replace
+
+from kvstore.api.idempotency import request_ids
+from kvstore.api.rules.validation import invalid_parameter
+from kvstore.cluster.model.operations import AtomicOperation
+from kvstore.cluster.model.requests import Condition, FencingToken
+from kvstore.cluster.protocol.writes.retries import RETENTION_MS
+from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnKeyReused
+from kvstore.server.http.idempotency import keys
+from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.failures import RETRY_WITH_SAME_KEY, failure_problem, request_id_forgotten
+from kvstore.server.http.responses.problems import Problem
+from kvstore.storage.request_log import RequestId
+
+AHEAD_MS_MAX = 5_000
+"""The furthest that the time in a UUID may be ahead. By default, a node's own clock may be this far behind."""
+CLAIM = b"logged"
+"""The fingerprint in a claim. Release 0.6.0 cannot compare it with a request, and so reports an unknown outcome."""
+_encode = msgpack.Encoder().encode
+
+
+def put_checksum(
+    value: bytes | None, content_type: str, condition: Condition, fence: FencingToken | None, ttl_ms: int
+) -> int:
+    """Return the checksum that tells a retry of a put or delete from another request. Replicas store it."""
+    token = fence and (fence.lock, fence.number)
+    return crc32(value or b"", crc32(_encode((value is None, content_type, condition, token, ttl_ms))))
+
+
+def is_ready(context: RequestContext, request_id: RequestId) -> bool:
+    """Return True if the write can start without a call of prepare()."""
+    view = context.service.view
+    age_ms = view.cluster_time_ms() - request_id.created_ms
+    return 0 <= age_ms <= RETENTION_MS and view.gate.is_open and request_id.created_ms > view.mixed_until_ms
+
+
+async def prepare(context: RequestContext, request_id: RequestId) -> bool:
+    """Wait for the time in a UUID, and claim its idempotency record if necessary. Raises Problem.
+
+    Return False if 0.6.0 has handled an earlier attempt. The request then has an ordinary idempotency key.
+    """
+    if is_ready(context, request_id):
+        return True
+    view, params = context.service.view, context.params
+    deadline_s = monotonic() + params.timeout_s
+    ahead_ms = request_id.created_ms - view.cluster_time_ms()
+    if ahead_ms < -RETENTION_MS:
+        raise request_id_forgotten(f"its time is {-ahead_ms // 1000:,} s behind the cluster's clock")
+    if ahead_ms > 0:
+        _require_time_to_wait(ahead_ms, params.timeout_s)
+        await context.pause((ahead_ms + 1) / 1000)
+    is_logged = is_ready(context, request_id) or await _claim(context, deadline_s - monotonic())
+    context.params = replace(
+        params,
+        timeout_s=max(deadline_s - monotonic(), 0.001),
+        idempotency=request_ids.LOGGED if is_logged else "required",
+    )
+    return is_logged
+
+
+def _require_time_to_wait(ahead_ms: int, timeout_s: float) -> None:
+    cause = f"the time in the UUID is {ahead_ms / 1000:,.1f} s ahead of the cluster's clock"
+    if ahead_ms > AHEAD_MS_MAX:
+        advice = f"correct the client's clock, or take the time from the response header {request_ids.CLUSTER_TIME}"
+        raise invalid_parameter(IDEMPOTENCY_KEY, f"{cause}, and nothing was written; {advice}")
+    if ahead_ms / 1000 > timeout_s / 2:
+        detail = (
+            f"Clock ahead: {cause}, which is more than half of the timeout. Nothing was written. "
+            "Retry with the same Idempotency-Key, and correct the client's clock."
+        )
+        raise Problem("overloaded", detail, headers="Retry-After: 1\r\n", retry_after_s=1.0)
+
+
+async def _claim(context: RequestContext, timeout_s: float) -> bool:
+    """Write a claim to the idempotency record that 0.6.0 uses. Return False if the record holds something else."""
+    service = context.service
+    context.exclude_from_latency()
+    operations = [(context.name, AtomicOperation(None))]
+    record = keys.ordinary_key_of(context, CLAIM)
+    request = TransactionRequest(operations, service.view.topology.majority, timeout_s, record, [])
+    outcome = await service.cluster.transact(request, context.author)
+    if isinstance(outcome, TxnCompleted | TxnKeyReused):
+        return isinstance(outcome, TxnCompleted)
+    raise failure_problem(outcome, "changed", unknown_advice=RETRY_WITH_SAME_KEY)
