@@ -16,7 +16,7 @@ from random import Random
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.fencing.fence_guard import FenceGuard
-from kvstore.cluster.coordination.forwarding.forwarding import ForwardHandler
+from kvstore.cluster.coordination.forwarding.forward_handler import ForwardHandler
 from kvstore.cluster.coordination.forwarding.primary_handoff import PrimaryHandoff
 from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.reading.listing import KeyLister

@@ -37,6 +37,7 @@ from kvstore.cluster.protocol.messages.replication import (
     AcceptMany,
     DigestRead,
     Forward,
+    ForwardBatches,
     ForwardMany,
     IsTxnRunning,
     PeerRequest,
@@ -106,7 +107,8 @@ class RequestDispatcher:
             (PrepareMany, _inline(node.replica.handle_prepares)),
             (ReplicaRequest, self._handle_single_key),
             (StoreDeferred, _inline(node.weak_writes.handover.handle)),
-            (Forward | ForwardMany, node.forward_handler.handle),
+            (Forward, node.forward_handler.handle_one),
+            (ForwardMany | ForwardBatches, node.forward_handler.handle_many),
             (Scan | ReadRange, self._in_task(self._scan, "scan")),
             (UnderEpoch, self._handle_earlier_epoch),
             (Heartbeat, _inline(node.heartbeats.handle)),
@@ -227,6 +229,8 @@ def _client_keys(request: PeerRequest) -> int:
     """Return the number of keys that a request reads or writes for clients. Background work slows down for those."""
     if type(request) is AcceptMany:
         return len(request.accepts)
+    if type(request) is ForwardBatches:
+        return sum([len(batch.changes) for batch in request.batches if batch.is_gathered])
     if type(request) in _RANGE_READS:
         return RANGE_READ_KEYS
     if type(request) is DigestRead:

@@ -1,6 +1,6 @@
 """The coordinator, which executes a client's request on whichever node received that request.
 
-    strong write               the key's primary proposes it              writing/primary.py, forwarding/forwarding.py
+    strong write               the key's primary proposes it              writing/primary.py, forwarding/forwarder.py
     write by a sole writer     this node proposes it, if it is a replica  writing/primary.py
     weak or eventual write     one accept round, sent by this node        weak_writing/weak_writes.py
     read                       one round of reads, sent by this node      reading/key_reader.py
@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.coordination.expiry import new_read_back
 from kvstore.cluster.coordination.fencing.granted_fences import GrantedFences
-from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites
+from kvstore.cluster.coordination.forwarding.forwarder import Forwarder
 from kvstore.cluster.coordination.reading.key_reader import KeyReader
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.weak_writing.weak_writes import WeakWriter
@@ -57,8 +57,6 @@ from kvstore.cluster.runtime.tasks import await_callback, call_safely
 from kvstore.cluster.write_path.batch import ChangeBatch, OnOutcomes, RunningWrites, batch_of_one, report_single
 from kvstore.storage.keyspace import slices_of
 
-BATCHED_VALUE_BYTES_MAX = 16 * 1024
-"""A put with a larger value is forwarded in its own message, so that it does not delay the rest of its batch."""
 NO_SPACE_FOR_VALUE = (
     "Disk full: this node has too little free space for this value and the writes that are in progress. "
     "Delete keys or enlarge the disk"
@@ -77,6 +75,7 @@ class Coordinator:
         self._own_id = services.node_id
         self._weak_writer = weak_writer
         self._primary = primary
+        self._forwarder = Forwarder(services, self.submit)
         self._displaced = weak_writer.shared.displaced
         self.deferred = self._displaced.deferred
         self._hooks = services.hooks
@@ -235,18 +234,10 @@ class Coordinator:
         primaries: dict[tuple[int, ...], int | ReplicasUnavailable] = {}
         partitions = slices_of([changes[index][0] for index in indexes], topology.partitions)
         for index, partition in zip(indexes, partitions, strict=True):
-            _, change = changes[index]
             node_ids = topology.replica_ids[partition]
             if (primary := primaries.get(node_ids)) is None or depends_on_change:
                 primary = primaries[node_ids] = self._choose_primary(batch, index, rejected_by)
-            if type(change) is PutChange:
-                goes_alone = len(change.value or b"") > BATCHED_VALUE_BYTES_MAX
-            else:
-                goes_alone = primary != self._own_id  # ForwardMany carries only puts.
-            if goes_alone:
-                self._send_to(primary, batch, (index,), rejected_by)
-            else:
-                indexes_by_primary[primary].append(index)
+            indexes_by_primary[primary].append(index)
         for primary, group in indexes_by_primary.items():
             self._send_to(primary, batch, group, rejected_by)
 
@@ -281,7 +272,7 @@ class Coordinator:
             call_safely(batch.on_outcomes, [(index, primary) for index in indexes])
         else:
             self.forwarded += 0 if rejected_by else len(indexes)
-            ForwardedWrites(self._context, self._topology(), batch, indexes, self.submit).send(primary, rejected_by)
+            self._forwarder.forward(primary, batch, indexes, rejected_by)
 
     # -- fencing tokens ----------------------------------------------------------------------------------------------
 

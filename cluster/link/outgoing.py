@@ -44,6 +44,7 @@ from kvstore.cluster.protocol.messages.replication import (
     STREAMED_REPLIES,
     Accepted,
     AcceptedMany,
+    ForwardManyReply,
     NoReply,
     PeerRequest,
     PeerResult,
@@ -414,6 +415,8 @@ class _OutgoingConnection(DiallingConnection):
                 del self._in_flight[number]
                 if wait is not None:
                     self._local.recorder.end(wait, self.heard_s, replies.sent_s)
+            elif wait is not None and type(reply) is ForwardManyReply:
+                self._local.recorder.end_part(wait, dict(reply.outcomes), self.heard_s, replies.sent_s)
             call_safely(on_reply, node_id, reply)
         if self._is_retired and not self._in_flight:
             self.fail(_REPLACED)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from itertools import takewhile
+from itertools import repeat, takewhile
 from math import inf
 from operator import attrgetter
 from typing import Any
@@ -67,6 +67,10 @@ _RECORDED_REQUESTS: dict[type, tuple[str, Callable[[Any], bytes]]] = {
     messages.AcceptMany: ("accept", lambda batch: join_keys(map(_key_of, batch.accepts))),
     messages.Forward: (FORWARD, _key_of),
     messages.ForwardMany: (FORWARD, lambda batch: join_keys([key for key, _ in batch.puts])),
+    messages.ForwardBatches: (
+        FORWARD,
+        lambda many: join_keys([key for part in many.batches for key, _ in part.changes]),
+    ),
     messages.Scan: ("list", lambda _: b""),
     ReadRange: ("list", lambda _: b""),
     LockAcquire: (FORWARD, lambda request: request.waiting.key),
@@ -87,6 +91,8 @@ class RecordedWait(msgspec.Struct, eq=False, gc=False):
     end_s: float = inf
     replied_s: float | None = None
     """The time at which the peer sent its reply, on the peer's clock. None if no reply has arrived."""
+    unanswered: dict[int, bytes] | None = None
+    """After a reply to some of a request's writes, the keys of the others, by their position in the request."""
 
     def involves(self, keys: TracedKeys) -> bool:
         """Return True if this wait for a peer or the disk was for any of the keys, or if the keys are unknown."""
@@ -138,6 +144,16 @@ class WaitRecorder:
         wait.replied_s = replied_s
         self._open.discard(wait)
         (self._short if now_s - wait.start_s < LONG_WAIT_S else self._long).append(wait)
+
+    def end_part(self, wait: RecordedWait, positions: Iterable[int], now_s: float, replied_s: float) -> None:
+        """Record that a peer has answered some of a request's writes. `wait` goes on for the keys of the others."""
+        if wait.keys == ANY_KEY:
+            return
+        if wait.unanswered is None:
+            wait.unanswered = dict(enumerate(wait.keys.split(_KEY_SEPARATOR)))
+        answered = join_keys(map(wait.unanswered.pop, positions, repeat(b"")))
+        wait.keys = join_keys(wait.unanswered.values())
+        self.end(RecordedWait(wait.label, answered, wait.start_s, wait.node_id, wait.number), now_s, replied_s)
 
     def waits_between(self, from_s: float, to_s: float) -> list[RecordedWait]:
         """Return the recorded waits that overlap the period from `from_s` to `to_s`."""

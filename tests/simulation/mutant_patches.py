@@ -12,7 +12,7 @@ from unittest.mock import patch
 from msgspec import structs
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites
+from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites, Write
 from kvstore.cluster.coordination.reading.key_reader import KeyReader, _ReadRun
 from kvstore.cluster.coordination.reading.listing import KeyLister
 from kvstore.cluster.coordination.reading.range_comparison import MergedBlock, merge_by_key
@@ -182,9 +182,9 @@ def treat_lost_reply_as_not_sent(self: ForwardedWrites, node_id: int, reply: Pee
 _original_on_reply = ForwardedWrites._on_reply
 
 
-def report_unknown_as_not_applied(self: ForwardedWrites, indexes: list[int]) -> None:
-    for index in indexes:
-        self._batch.pending(index).report(ReplicasUnavailable(self._batch.needed, 0, ()))
+def report_unknown_as_not_applied(self: ForwardedWrites, writes: list[Write]) -> None:
+    for batch, index in writes:
+        batch.pending(index).report(ReplicasUnavailable(batch.needed, 0, ()))
 
 
 # -- locks -------------------------------------------------------------------------------------------------------

@@ -41,6 +41,9 @@ from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptMany,
     DigestRead,
+    Forward,
+    ForwardBatches,
+    ForwardMany,
     NoReply,
     PeerReply,
     PeerRequest,
@@ -137,10 +140,12 @@ class Network:
     ) -> None:
         """Apply `delivery` to all matching requests from now on.
 
-        A rule for ReadRecord, Prepare or Accept also matches the batched form of that request.
+        A rule for ReadRecord, Prepare, Accept or a forwarded write also matches the batched form of that request.
         """
         if ReadRecord in request_types:
             request_types = (*request_types, DigestRead)
+        if Forward in request_types or ForwardMany in request_types:
+            request_types = (*request_types, ForwardBatches)
         if Prepare in request_types:
             request_types = (*request_types, PrepareMany)
         if Accept in request_types:

@@ -112,7 +112,7 @@ class Primary:
         if batch.above:
             self.context.ballots.absorb(batch.above)
         changes = batch.changes
-        is_new_single = len(indexes) == 1 and not from_cas_queue
+        is_new_single = (len(indexes) == 1 or batch.is_gathered) and not from_cas_queue
         queues = self.queues
         deadline_s = batch.deadline_s
         start = self._tick_batch.add
@@ -122,8 +122,8 @@ class Primary:
             if (fences := _fences_of(change)) and not batch.is_guarded and self._hooks.guard_fenced is not None:
                 self._hooks.guard_fenced(write, fences)
                 continue
-            if is_new_single and change.request_id is not None and not self._admit(write, change.request_id):
-                return
+            if change.request_id is not None and not from_cas_queue and not self._admit(write, change.request_id):
+                continue
             if is_new_single and (cas_change := cas_change_in(change)):
                 self._cas_queues.submit(write, cas_change)
             elif key in queues:
@@ -137,10 +137,7 @@ class Primary:
         self._tick_batch.add(write)
 
     def _admit(self, write: PendingWrite, request: RequestId) -> bool:
-        """Register the write's request id (idempotency key). Return False if the write was rejected.
-
-        A write with a request id always arrives alone, never in a batch.
-        """
+        """Register the write's request id (idempotency key). Return False if the write was rejected."""
         if self.rules.unprepared.admit(write.key, write.change, request, self._topology()):
             return True
         write.report(ReplicasUnavailable(write.batch.needed, 0, (), KEY_FROM_THE_FUTURE))
@@ -234,7 +231,8 @@ class Primary:
             if accept is not None:
                 accepts[proposed] = accept
             elif may_skip_prepare(key, write.change, ballot, topology):
-                to_prepare = next(ballots) if len(write.batch.changes) < BULK_WRITES_MIN else NONE
+                is_bulk = len(write.batch.changes) >= BULK_WRITES_MIN and not write.batch.is_gathered
+                to_prepare = NONE if is_bulk else next(ballots)
                 unprepared_accepts[write] = accept_after_promises(key, write.change, ballot, to_prepare)  # type: ignore[arg-type]
             elif is_plain_put(write.change):
                 prepares[write] = Prepare(key, ballot)

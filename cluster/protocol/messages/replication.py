@@ -189,11 +189,11 @@ class ForwardReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2
 
 
 class ForwardManyReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=40):
-    """A reply to ForwardMany: the outcomes of some of the puts, each with its index in the request."""
+    """A reply to ForwardMany or ForwardBatches: the outcomes of some writes, each with its index in the request."""
 
     outcomes: list[tuple[int, ChangeOutcome]]
     is_last: bool
-    """True if all the puts have finished, so that no further reply follows."""
+    """True if all the writes have finished, so that no further reply follows."""
 
 
 class EarlyReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=120):
@@ -318,6 +318,27 @@ class ForwardMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8)
     budget_ms: int
 
 
+class ForwardedBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Writes that the primary proposes with the same options. Forward describes those."""
+
+    changes: list[tuple[Key, Change]]
+    needed: int
+    budget_ms: int
+    hops: int = 0
+    above: int = NONE
+    is_gathered: bool = False
+    """True if each write was submitted on its own, and not as a part of a batch."""
+
+
+class ForwardBatches(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=230):
+    """Asks a primary to propose the small writes, of any kind, that its sender got in one event loop iteration.
+
+    The replies are those of ForwardMany. They number the writes through all batches.
+    """
+
+    batches: list[ForwardedBatch]
+
+
 class Scan(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
     """Asks a replica for a page of its keys that have `prefix` and sort after `after`, including tombstones."""
 
@@ -356,6 +377,7 @@ PeerRequest = (
     | StoreDeferred
     | Forward
     | ForwardMany
+    | ForwardBatches
     | Scan
     | ReadRange
     | Heartbeat

@@ -72,7 +72,8 @@ async def test_transaction_responds_after_two_rounds() -> None:
     began_s = now_s()
     assert isinstance(await write_new(cluster, keys), TxnCompleted)
     assert (now_s() - began_s) // SLOW_S == 2  # The clock is virtual.
-    assert {type(request).__name__ for _, request in recorded} == {"Forward", "PrepareMany", "AcceptMany", "DigestRead"}
+    kinds = {type(request).__name__ for _, request in recorded}
+    assert kinds - {"Forward", "ForwardBatches"} == {"PrepareMany", "AcceptMany", "DigestRead"}
     await until(lambda: all(cluster.values_on_disk(key) == [b"new"] * 3 for key in keys))
 
 

@@ -11,7 +11,7 @@ from typing import cast
 import pytest
 
 from kvstore.cluster.admission.controller import SHORT_QUEUE, WINDOW_S
-from kvstore.cluster.coordination import coordinator
+from kvstore.cluster.coordination.forwarding.forwarder import BATCHED_VALUE_BYTES_MAX
 from kvstore.cluster.coordination.forwarding.primary_handoff import REDIRECT_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import PutChange
@@ -33,6 +33,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Forward,
+    ForwardBatches,
     ForwardMany,
     ForwardManyReply,
     PeerReply,
@@ -92,7 +93,9 @@ async def put_batch(
 
 def forwarded_batches(recorded: RecordedRequests) -> list[tuple[int, list[bytes]]]:
     return [
-        (target, [key for key, _ in request.puts]) for target, request in recorded if isinstance(request, ForwardMany)
+        (target, [key for part in request.batches for key, _ in part.changes])
+        for target, request in recorded
+        if isinstance(request, ForwardBatches)
     ]
 
 
@@ -133,7 +136,7 @@ async def test_failed_condition_affects_only_its_own_put() -> None:
 async def test_large_value_is_forwarded_alone() -> None:
     cluster = await form_cluster()
     recorded = record_requests(cluster)
-    value = bytes(coordinator.BATCHED_VALUE_BYTES_MAX + 1)
+    value = bytes(BATCHED_VALUE_BYTES_MAX + 1)
     assert all(isinstance(outcome, WriteOk) for outcome in await put_batch(cluster, 0, KEYS, value))
     assert not forwarded_batches(recorded)
     assert (
@@ -200,7 +203,9 @@ async def test_every_put_fails_without_quorum_before_anything_is_sent() -> None:
     recorded = record_requests(cluster)
     outcomes = await put_batch(cluster, 0, KEYS)
     assert [outcome for outcome in outcomes if not isinstance(outcome, ReplicasUnavailable)] == []
-    assert not [request for _, request in recorded if isinstance(request, Forward | ForwardMany | Prepare)]
+    assert not [
+        request for _, request in recorded if isinstance(request, Forward | ForwardMany | ForwardBatches | Prepare)
+    ]
 
 
 async def test_batch_can_require_all_replicas() -> None:
@@ -306,7 +311,6 @@ async def test_node_rejects_the_whole_batch_if_it_is_no_replica_of_one_key() -> 
 
 
 async def test_two_forwarded_puts_of_one_key_are_applied_in_order() -> None:
-    """No coordinator sends such a batch, but the protocol allows it."""
     cluster = await form_cluster()
     key = cluster.key_with_primary(1)
     replies = await forward_batch(
