@@ -10,7 +10,6 @@ import (
 	"bytes"
 	"context"
 	"crypto/rand"
-	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -49,6 +48,7 @@ type Request struct {
 // Problem is an error response. Its Code is "outcome-unknown" if a write may have been applied.
 type Problem struct {
 	Code, Detail, Outcome string
+	Forgotten             bool
 	status                int
 	retryAfter            time.Duration
 }
@@ -60,8 +60,19 @@ func hasCode(err error, code string) bool {
 	return errors.As(err, &problem) && problem.Code == code
 }
 
+// uuid7 returns a version 7 UUID: the time in milliseconds, followed by random bits.
+func uuid7() (string, error) {
+	random := make([]byte, 10)
+	if _, err := rand.Read(random); err != nil {
+		return "", err
+	}
+	random[0], random[2] = random[0]&0x0f|0x70, random[2]&0x3f|0x80
+	now := time.Now().UnixMilli()
+	return fmt.Sprintf("%08x-%04x-%x-%x-%x", now>>16, now&0xffff, random[:2], random[2:4], random[4:]), nil
+}
+
 // Do sends a request to one node after another until one gives a final response, and returns the body.
-// A write to keys is applied at most once.
+// A write to keys must be strong, and is applied at most once.
 func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
 	header := http.Header{}
 	for name, value := range r.Headers {
@@ -71,11 +82,11 @@ func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
 		header.Set("Authorization", "Bearer "+c.Token)
 	}
 	if r.Method != "GET" && !strings.HasPrefix(r.Path, "/v1/locks/") {
-		key := make([]byte, 16)
-		if _, err := rand.Read(key); err != nil {
+		key, err := uuid7()
+		if err != nil {
 			return nil, err
 		}
-		header.Set("Idempotency-Key", hex.EncodeToString(key))
+		header.Set("Idempotency-Key", key)
 	}
 	deadline := time.Now().Add(retryFor).Round(0) // Round selects the wall clock, which also runs during a suspend.
 	for isRetry := false; ; isRetry = true {
@@ -86,6 +97,9 @@ func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
 		}
 		pause := 100 * time.Millisecond
 		if p, ok := err.(*Problem); ok {
+			if p.Forgotten {
+				return nil, p
+			}
 			if p.status < 500 && p.status != 408 && p.status != 429 && p.Outcome != "unknown" {
 				// Only these statuses come from the data. The others say nothing about an earlier attempt.
 				if !isRetry || p.Code != "" && (p.status == 404 || p.status == 409 || p.status == 410 || p.status == 412) {
@@ -113,6 +127,9 @@ func attempt(ctx context.Context, node string, r Request, header http.Header) ([
 	}
 	request.Header = header
 	request.URL.RawQuery = strings.TrimPrefix(request.URL.RawQuery+"&timeout="+duration(timeout), "&")
+	if header.Get("Idempotency-Key") != "" {
+		request.URL.RawQuery += "&idempotency=logged"
+	}
 	response, err := http.DefaultClient.Do(request)
 	if err != nil {
 		return nil, err

@@ -24,14 +24,23 @@ class KvError extends Error {
   }
 }
 
+// Returns a version 7 UUID: the time in milliseconds, followed by the random bits of a version 4 UUID.
+function uuid7() {
+  const time = Date.now().toString(16).padStart(12, "0");
+  return `${time.slice(0, 8)}-${time.slice(8)}-7${randomUUID().slice(15)}`;
+}
+
 // Sends a request to one node after another until one gives a final response, and returns the body as a Buffer.
-// A write to keys is applied at most once. Throws a KvError, whose code is "outcome-unknown" if the write may have
-// been applied. `signal` stops the retries.
+// A write to keys must be strong, and is applied at most once. Throws a KvError, whose code is "outcome-unknown" if
+// the write may have been applied. `signal` stops the retries.
 async function request(method, path, { headers = {}, body, waitS = 0, signal } = {}) {
   headers = new Headers(headers);
   if (TOKEN) headers.set("Authorization", `Bearer ${TOKEN}`);
-  if (method !== "GET" && !path.startsWith("/v1/locks/")) headers.set("Idempotency-Key", randomUUID());
-  const target = `${path}${path.includes("?") ? "&" : "?"}timeout=${TIMEOUT_S}s`;
+  let target = `${path}${path.includes("?") ? "&" : "?"}timeout=${TIMEOUT_S}s`;
+  if (method !== "GET" && !path.startsWith("/v1/locks/")) {
+    headers.set("Idempotency-Key", uuid7());
+    target += "&idempotency=logged";
+  }
   const deadline = Date.now() + RETRY_S * 1000;
   let failure;
   do {
@@ -48,6 +57,7 @@ async function request(method, path, { headers = {}, body, waitS = 0, signal } =
       if (response.ok) return data;
       const isProblem = response.headers.get("Content-Type")?.startsWith("application/problem+json");
       const problem = isProblem ? JSON.parse(data) : { detail: `HTTP status ${response.status}` };
+      if (problem.forgotten) throw new KvError(problem.code, problem.detail);
       if (response.status < 500 && ![408, 429].includes(response.status) && problem.outcome !== "unknown") {
         // Only these statuses come from the data. The others say nothing about an earlier attempt.
         if (failure && !(isProblem && [404, 409, 410, 412].includes(response.status))) {

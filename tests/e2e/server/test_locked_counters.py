@@ -123,7 +123,9 @@ def test_write_whose_response_was_lost_counts_once_although_the_lock_has_changed
     paused.send_signal(signal.SIGCONT)
 
     counters.assert_counted_to(4, paused, successor)
-    assert b"Idempotent-Replayed: true" in retry_relay.from_server
+    written = [re.search(rb'"app/counter","version":"\w+"', relay.from_server) for relay in (first_relay, retry_relay)]
+    assert written[0][0] == written[1][0]
+    assert re.search(rb"(?is)idempotency=logged .*idempotency-key: \w{8}-\w{4}-7", first_relay.from_clients)
 
 
 @pytest.mark.extended
