@@ -21,6 +21,7 @@ from tests.simulation.protocol import (
 )
 from tests.simulation.protocol.fast_path_proposers import FastPathProposer, PlainPromiseProposer
 from tests.simulation.protocol.forgetting_model import ForgettingModel
+from tests.simulation.protocol.group_model import GroupModel
 from tests.simulation.protocol.listing_model import ListingModel
 from tests.simulation.protocol.lost_page_model import LostPageModel
 from tests.simulation.protocol.register_model import Rules
@@ -49,6 +50,7 @@ def main(seeds: int = 20_000, first: int = 0) -> int:
         schedules += [(name, partial(model.is_correct, options=options)) for name, options in model.PRESETS.items()]
     schedules += [("one clock far ahead", partial(wrong_clock_model.is_correct, rules=Rules()))]
     schedules += [("overlapping quorums", overlap_model.is_correct)]
+    schedules += [("groups of transactions", lambda seed: GroupModel(seed).is_serializable())]
     schedules += [("snapshot listings", lambda seed: ListingModel(seed).is_serializable())]
     schedules += [("prepared ballots and hidden weak writes", later_write_model.is_correct)]
     schedules += [("the clock in a recovery", recovery_clock_model.is_correct)]

@@ -17,10 +17,13 @@ from kvstore.cluster.model.intents import (
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.transactions import batch_transaction, transaction
 from kvstore.cluster.transactions.batch_transaction import BatchTransaction
+from kvstore.cluster.transactions.group import Group
 from kvstore.cluster.transactions.transaction import Propose, Transaction
 from kvstore.storage.record import Record
+from tests.simulation import group_patches
 from tests.simulation.protocol import first_ballot_model, transaction_model
 from tests.simulation.protocol.first_ballot_model import FirstBallotModel
+from tests.simulation.protocol.group_model import GroupModel
 from tests.simulation.protocol.transaction_model import TransactionModel
 from tests.support.tiers import with_seeds
 
@@ -91,6 +94,20 @@ MUTANTS = {
         lambda self, base, ballot: self.outcome and _original_apply(self, base, ballot),
     ),
 }
+GROUP_MUTANTS = {
+    "members share a key": (Group, "join", group_patches.join_with_any_keys),
+    "a member is added after the seal": (Group, "add", group_patches.add_after_seal),
+    "only one intent of a member is listed": (Group, "add", group_patches.add_only_first_key),
+    "the intents of a failed member are listed": (
+        Transaction,
+        "_lock_all",
+        group_patches.list_intents_of_failed_member,
+    ),
+    "an unknown commit counts as an abort": (transaction, "store_outcome", group_patches.take_unknown_for_abort),
+    "an abort by another node is ignored": (transaction, "store_outcome", group_patches.ignore_abort),
+    "the record expires after the first member has unlocked": (Group, "on_unlocked", lambda self: True),
+    "members are not confirmed": (Transaction, "confirm", _confirm_nothing),
+}
 
 
 @with_seeds(750, 3_000)
@@ -103,6 +120,18 @@ def test_transaction_schedules_are_strictly_serializable(seeds: range) -> None:
 def test_schedules_catch_transaction_mutant(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*MUTANTS[mutant])
     assert not all(TransactionModel(seed).is_serializable() for seed in range(30_000))
+
+
+@with_seeds(500, 5_000)
+def test_schedules_with_a_group_are_strictly_serializable(seeds: range) -> None:
+    assert [seed for seed in seeds if not GroupModel(seed).is_serializable()] == []
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("mutant", GROUP_MUTANTS)
+def test_schedules_catch_group_mutant(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*GROUP_MUTANTS[mutant])
+    assert not all(GroupModel(seed).is_serializable() for seed in range(30_000))
 
 
 @with_seeds(500, 10_000)

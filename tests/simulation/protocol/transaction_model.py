@@ -42,12 +42,11 @@ from kvstore.cluster.transactions.outcomes import (
 from kvstore.storage.ballot import EPOCH_MS, ballot_of
 from kvstore.storage.record import Record, is_intent
 
-KEYS = (b"x", b"y")
 MAJORITY = 2
 MINUTE_MS = 60_000
 
 
-@dataclass
+@dataclass(eq=False)
 class ModelTransaction:
     """A client's writes, and the values that it read. A call without an end may take effect at any time, or never."""
 
@@ -60,6 +59,8 @@ class ModelTransaction:
     expects_empty: bytes | None = None
     """A key that must be empty, or else the call fails and writes nothing."""
     has_failed: bool | None = None
+    reads: Sequence[bytes] = ()
+    """The keys that its first operations get, if those are not all keys."""
 
 
 @coroutine
@@ -70,11 +71,13 @@ def propose(steps: Sequence[tuple[bytes, TransactionStep]]) -> Generator[Any, An
 class TransactionModel:
     """One random schedule of transactions, plain writes and reads."""
 
+    keys: tuple[bytes, ...] = (b"x", b"y")
+
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         self.next_tick = count(1).__next__
         self.now_ms = EPOCH_MS + 1
-        self.records = {key: Record(1, 1, False, b"") for key in KEYS}
+        self.records = {key: Record(1, 1, False, b"") for key in self.keys}
         self.calls: list[ModelTransaction] = []
         self.pending_events: list[tuple[float, Callable[[], None]]] = []
         """The events that may happen next, each with its weight."""
@@ -83,22 +86,25 @@ class TransactionModel:
     def is_serializable(self) -> bool:
         """Run the schedule, and return True if its history is strictly serializable."""
         random = self.random
-        for label in (b"a", b"b", b"c")[: random.randint(1, 3)]:
-            self.schedule(partial(self.transact, label))
-        if random.random() < 0.3:
-            self.schedule(self.write_batch)
+        self.schedule_transactions()
         for label in (b"P", b"Q")[: random.choice((0, 0, 2))]:
-            self.schedule(partial(self.put, random.choice(KEYS), label))
+            self.schedule(partial(self.put, random.choice(self.keys), label))
         for _ in range(random.randrange(5)):
-            self.schedule(partial(self.read, random.choice(KEYS)))
+            self.schedule(partial(self.read, random.choice(self.keys)))
         for _ in range(random.randrange(3)):
             self.schedule(self.pass_minutes)
         self.run()
         self.loss = 0
-        for key in KEYS * 2:
+        for key in self.keys * 2:
             self.read(key)
             self.run()
-        return has_serial_order(self.calls)
+        return has_serial_order(self.calls, self.keys)
+
+    def schedule_transactions(self) -> None:
+        for label in (b"a", b"b", b"c")[: self.random.randint(1, 3)]:
+            self.schedule(partial(self.transact, label))
+        if self.random.random() < 0.3:
+            self.schedule(self.write_batch)
 
     def schedule(self, event: Callable[[], None]) -> None:
         self.pending_events.append((self.random.choice((1, 1, 0.2, 0.02)), event))
@@ -128,14 +134,16 @@ class TransactionModel:
 
     def transact(self, label: bytes) -> None:
         """Start a transaction that reads all keys and appends to some. The request arrives once or twice."""
-        call = ModelTransaction(self.next_tick(), label, self.random.sample(KEYS, self.random.choice((0, 1, 1, 2))))
-        operations = [(key, AtomicOperation(GetAction())) for key in KEYS] + [
+        call = ModelTransaction(
+            self.next_tick(), label, self.random.sample(self.keys, self.random.choice((0, 1, 1, 2)))
+        )
+        operations = [(key, AtomicOperation(GetAction())) for key in self.keys] + [
             (key, AtomicOperation(AppendAction(label, "", 99))) for key in call.appends
         ]
         self.calls.append(call)
         for _ in range(self.random.randint(1, 2)):
             attempt = TxnAttempt(label, self.next_tick(), 0, self.now_ms)
-            sizes = {key: self.random.choice([0, 0, transaction.GROUP_BYTES_MAX]) for key in KEYS}
+            sizes = {key: self.random.choice([0, 0, transaction.GROUP_BYTES_MAX]) for key in self.keys}
             request = TransactionRequest(operations, 0, 1.0, TxnIdempotencyKey(label, b""), stored_sizes=sizes)
             txn = transaction.Transaction(request, attempt, propose, self.check, MAJORITY)
             self.advance(
@@ -164,7 +172,7 @@ class TransactionModel:
     def write_batch(self) -> None:
         """Run two transactions, which may fail, as one batch. Each may also arrive as a transaction of its own."""
         random = self.random
-        keys = random.choice((KEYS, KEYS, KEYS[:1]))
+        keys = random.choice((self.keys, self.keys, self.keys[:1]))
         calls, members = [], []
         for label in (b"g", b"h"):
             call = ModelTransaction(self.next_tick(), label, random.sample(keys, random.randint(1, len(keys))))
@@ -204,18 +212,20 @@ class TransactionModel:
             check_locally=self.check_locally,
         )
         for position, call in enumerate(calls) if isinstance(outcome, TxnCompleted) else ():
-            result = batch.results[position] if batch else outcome.result
-            if isinstance(result, TxnApplied):
-                values = zip(KEYS, (each.returned_value for each in result.results), strict=False)
-                call.seen = [*call.seen, *((key, found.value) for key, found in values if found)]
-            call.has_failed = isinstance(result, OperationFailed)
-            call.end = min(call.end, self.next_tick())
+            self.note_result(call, batch.results[position] if batch else outcome.result)
         if txn.late_unlocks:
             txn.finish(await propose(txn.late_unlocks))
         if txn.may_expire_record:
             await propose([(txn.attempt.record_key, AllowExpiry(txn.attempt.number))])
 
-    def advance(self, work: Coroutine[Any, Any, Any], outcomes: list[Any] | None = None) -> None:
+    def note_result(self, call: ModelTransaction, result: TxnApplied | OperationFailed) -> None:
+        if isinstance(result, TxnApplied):
+            values = zip(call.reads or self.keys, (each.returned_value for each in result.results), strict=False)
+            call.seen = [*call.seen, *((key, found.value) for key, found in values if found)]
+        call.has_failed = isinstance(result, OperationFailed)
+        call.end = min(call.end, self.next_tick())
+
+    def advance(self, work: Coroutine[Any, Any, Any], outcomes: Any = None) -> None:
         try:
             steps = work.send(outcomes)
         except StopIteration:
@@ -241,19 +251,19 @@ class TransactionModel:
             step = step.confirmed_by(self.completes_confirmation)
         if base is None or base.is_expired(self.now_ms):
             base = Record(1, 1, False, None)
-        if key not in KEYS and (intent := intent_of(base)) is not None and self.random.random() < 0.5:
+        if key not in self.keys and (intent := intent_of(base)) is not None and self.random.random() < 0.5:
             self.advance(transaction.resolve(intent.attempt, key, propose))
         self.records[key] = step.apply(base, ballot_of(self.now_ms, self.next_tick(), 0)) or base
         return ReadBackResult(self.records[key], ())
 
 
-def has_serial_order(calls: Sequence[ModelTransaction]) -> bool:
+def has_serial_order(calls: Sequence[ModelTransaction], keys: Sequence[bytes]) -> bool:
     """Return True if the calls can have happened one after another, each between its start and its end."""
 
     @cache
     def search(remaining: frozenset[int], values: tuple[bytes, ...]) -> bool:
         first_end = min((calls[index].end for index in remaining), default=inf)
-        state = dict(zip(KEYS, values, strict=True))
+        state = dict(zip(keys, values, strict=True))
         for index in remaining:
             call = calls[index]
             if call.start < first_end and all(state[key] == value for key, value in call.seen):
@@ -267,4 +277,4 @@ def has_serial_order(calls: Sequence[ModelTransaction]) -> bool:
                     return True
         return first_end == inf
 
-    return search(frozenset(range(len(calls))), (b"",) * len(KEYS))
+    return search(frozenset(range(len(calls))), (b"",) * len(keys))
