@@ -17,6 +17,7 @@ from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.fencing.fence_guard import FenceGuard
 from kvstore.cluster.coordination.forwarding.forward_handler import ForwardHandler
+from kvstore.cluster.coordination.forwarding.order_switch import OrderSwitch
 from kvstore.cluster.coordination.forwarding.primary_handoff import PrimaryHandoff
 from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.reading.listing import KeyLister
@@ -222,6 +223,7 @@ class NodeComponents(ABC):
         self.write_gate = WriteGate(self.clock, self.hooks, coordinator.running)
         self.context.submit = coordinator.submit_one
         self.primary_handoff = PrimaryHandoff(self.services, self.primary, coordinator.submit)
+        self.order_switch = OrderSwitch(self.services, self.primary_handoff, self.fast_path, self._send_heartbeats)
         deferred = self.displaced_writes.deferred
         self.lister = KeyLister(self.services, coordinator.read, self._announce_expiry, deferred)
         self.snapshot_listings = SnapshotListings(
@@ -275,6 +277,7 @@ class NodeComponents(ABC):
             self.weak_writes.minority_writes,
             self.fast_path.ballot_expiry,
             self.policies,
+            self.order_switch,
         )
         self.restorer = BackupRestorer(
             services, self.locks.registers, self.restore_status, send_heartbeats=self.heartbeats.flush

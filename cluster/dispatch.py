@@ -20,7 +20,12 @@ from kvstore.cluster.protocol.messages.locks import LockPeerRequest
 from kvstore.cluster.protocol.messages.outbox import InspectOutbox
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, ReadQuotaUsage
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
-from kvstore.cluster.protocol.messages.rebalancing import PrimaryHandoffRequest, ProgressRequest, StreamRequest
+from kvstore.cluster.protocol.messages.rebalancing import (
+    PauseProposals,
+    PrimaryHandoffRequest,
+    ProgressRequest,
+    StreamRequest,
+)
 from kvstore.cluster.protocol.messages.relays import Relay
 from kvstore.cluster.protocol.messages.repair import (
     CompareEntries,
@@ -127,6 +132,7 @@ class RequestDispatcher:
             (TopologyRequest, _inline(node.topology_register.handle)),
             (ProgressRequest, _inline(node.rebalancer.handle_progress_request)),
             (PrimaryHandoffRequest, self._in_task(node.primary_handoff.handle, "hand off the primary role")),
+            (PauseProposals, self._in_task(node.order_switch.handle, "pause for a new order of preference")),
             (StreamRequest, self._in_task(node.rebalancer.source.handle, "serve a partition transfer")),
             (AdoptPolicies, self._in_task(node.policies.handle, "adopt the policies")),
             (ReadQuotaUsage, _inline(node.quotas.handle)),

@@ -14,6 +14,7 @@ from collections.abc import Callable, Container
 from functools import partial
 from math import inf
 
+from kvstore.cluster.coordination.forwarding.order_switch import OrderSwitch
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.weak_writing.minority_writes import MinorityWrites
 from kvstore.cluster.history.policies import Policies
@@ -59,6 +60,7 @@ class Heartbeats:
         minority_writes: MinorityWrites,
         ballot_expiry: BallotExpiry,
         policies: Policies,
+        order_switch: OrderSwitch,
     ) -> None:
         self.services = services
         self.state_loss = state_loss
@@ -69,6 +71,7 @@ class Heartbeats:
         self.minority_writes = minority_writes
         self.ballot_expiry = ballot_expiry
         self.policies = policies
+        self.order_switch = order_switch
         self._clock = self.services.context.clock
         self._ballots = self.services.context.ballots
         self._peer_health = self.services.context.peer_health
@@ -147,6 +150,7 @@ class Heartbeats:
         self._peer_health.note_delays(heartbeat.node_id, heartbeat.delays)
         self._gate.merge(heartbeat.protocol_generations)
         self._update_peer(heartbeat.node_id, heartbeat.protocol)
+        self.order_switch.on_heartbeat(heartbeat)
         self.restore.merge(heartbeat.restore_state)
         self._ballots.catch_up(heartbeat.expired_until_ms)
         remembered = state_loss.on_heartbeat(heartbeat)
@@ -187,6 +191,7 @@ class Heartbeats:
                 self._reported_flags[node_id] = reply.health_flags
                 self._peer_health.note_delays(node_id, reply.delays)
             self._update_peer(node_id, reply.protocol)
+            self.order_switch.check()
             self.restore.merge(reply.restore_state)
             self._ballots.catch_up(reply.expired_until_ms)
             self._peer_health.has_read_errors[node_id] = reply.has_read_errors
@@ -218,6 +223,9 @@ class Heartbeats:
             expired_until_ms=self._ballots.floor_ms,
             delays=self.sickness_monitor.delays(),
             protocol_generations=self._gate.generations,
+            has_far_member=self.order_switch.has_far_member,
+            ownership_lease=None if self._health_flags else self.order_switch.leases.lend(),
+            asks_for_lease=self.order_switch.leases.is_asking,
         )
 
     @property

@@ -106,6 +106,7 @@ class ClusterNode(NodeComponents):
             self.anti_entropy.check_peers(peers, quiet)
 
     def _before_heartbeat(self) -> None:
+        self.order_switch.check()
         self.fast_path.check_isolation()
         self.fast_path.evict_expired_ballots()
         if self.is_majority_visible():
@@ -134,7 +135,9 @@ class ClusterNode(NodeComponents):
             return
         is_new_directory = not (before.is_changed or state_loss.peers.node_ids or self.topology_register.state.record)
         self.commits.change_metadata(self.services.directory().enter_epoch(topology, self.node_id))
+        previous_primaries = list(map(self.peer_health.primary_of, before.replica_ids))
         self.switch_topology(topology)
+        self.order_switch.follow_topology()
         self.context.epoch = topology.epoch
         self.gate.on_new_topology()
         self.engine.expect_range_slices(slices_of_digests(topology))
@@ -158,7 +161,7 @@ class ClusterNode(NodeComponents):
         state_loss.on_new_topology(replica_sets_changed=bool(changed))
         if topology.owners != before.owners:
             self.fast_path.discard_prepared()
-            self.primary_handoff.on_replicas_changed(before)
+            self.primary_handoff.on_replicas_changed(previous_primaries)
         if topology.replica_sets != before.replica_sets or topology.leaving != before.leaving:
             self.hints.retarget()
         self.topology_register.on_new_topology()

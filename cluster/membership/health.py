@@ -8,7 +8,7 @@ A sick member (sickness.py) is only slow. It rejects nothing, and comes last in 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from enum import IntFlag
 
 from kvstore.cluster.membership.distances import Distances
@@ -146,6 +146,8 @@ class PeerHealth:
         """When each peer's latest heartbeat arrived. A firewall can let those in although the peer counts as down."""
         self.is_unreachable = False
         """True if no peer that this node reaches can connect to it. It then follows their choice of primary."""
+        self.shared_order: Mapping[tuple[int, ...], tuple[int, ...]] = {}
+        """The topology's shared order while this node uses it, and otherwise empty (forwarding/order_switch.py)."""
 
     def is_reporting(self, node_id: int) -> bool:
         """Return True if the node appears to be alive, and this node has had a heartbeat with its health flags."""
@@ -240,12 +242,19 @@ class PeerHealth:
         """True if this node or a peer reports a health problem that may keep it from serving some writes."""
         return bool(self._unwritable or self._own.flags)
 
+    def by_preference(self, node_ids: tuple[int, ...]) -> tuple[int, ...]:
+        """Return a partition's replicas in the order in which they become its primary."""
+        return self.shared_order.get(node_ids, node_ids)
+
     def writable(self, node_ids: Sequence[int], needs_space: bool = True) -> list[int]:
-        """Return the given nodes that can serve writes, in their original order but with sick members last.
+        """Return the given nodes that can serve writes, in the order of preference but with sick members last.
+
+        To choose a primary, pass all replicas of a partition as the topology lists them, and filter afterwards.
 
         If the write needs no disk space, as with a delete, nodes with a full disk are included too. They come last, so
         that the first node, which acts as the primary, is the same as for other writes.
         """
+        node_ids = self.shared_order.get(tuple(node_ids), node_ids)
         if not (self._unwritable or self._own.flags or self.is_unreachable or self.sick or self.poorly_connected):
             own_id = self._own_id
             is_alive = self._is_alive

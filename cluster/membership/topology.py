@@ -20,6 +20,7 @@ import msgspec
 
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.placement import replica_set
+from kvstore.cluster.model.shared_order import shared_orders
 from kvstore.cluster.protocol.quorum import JointVotes, VoteCounter
 from kvstore.storage.ballot import NODE_IDS_MAX
 from kvstore.storage.keyspace import partition_of, slices_of
@@ -52,7 +53,7 @@ class RemovedMember(msgspec.Struct, frozen=True):
 PeerAddresses = Mapping[str, tuple[str, int]]
 """Maps each member's name to the host and port at which the other members reach it."""
 Placement = tuple[tuple[int, ...], ...]
-"""For each partition, the ids of the nodes that hold it, in order of preference."""
+"""For each partition, the ids of the nodes that hold it, in the stored order."""
 ReplicaQuorum = tuple[tuple[int, ...], VoteCounter]
 """The ids of a key's replicas and the function that counts their votes.
 
@@ -211,7 +212,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def owners(self) -> Placement:
-        """Return the preference list of each partition: the ids of the replicas that hold all of its data."""
+        """Return, for each partition, the ids of the replicas that hold all of its data, in the stored order."""
         if self.placement:
             return self.placement
         zones = {member.name: member.zone for member in self.members}
@@ -242,8 +243,17 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def replica_ids(self) -> Placement:
-        """Return, for each partition, the ids of the nodes in any of its replica sets, in order of preference."""
+        """Return, for each partition, the ids of the nodes in any of its replica sets, in the stored order."""
         return tuple(tuple(dict.fromkeys(chain(*sets))) for sets in self.replica_sets)
+
+    @cached_property
+    def shared_order(self) -> dict[tuple[int, ...], tuple[int, ...]]:
+        """Map each entry of `replica_ids` to its replica set's order of preference. Future owners come last."""
+        orders = shared_orders(self.owners)
+        return {
+            node_ids: (*orders.get(frozenset(owners), ()), *node_ids[len(owners) :])
+            for owners, node_ids in zip(self.owners, self.replica_ids, strict=True)
+        }
 
     @cached_property
     def votes(self) -> tuple[VoteCounter, ...]:
@@ -292,7 +302,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return tuple(sorted(map(self._names.__getitem__, node_ids)))
 
     def replicas_of(self, key: bytes) -> tuple[int, ...]:
-        """Return the ids of the nodes that hold the key, in order of preference."""
+        """Return the ids of the nodes that hold the key, in the stored order. PeerHealth chooses the primary."""
         return self.replica_ids[partition_of(key, self.partitions)]
 
     def lasting_replicas_of(self, key: bytes) -> tuple[int, ...]:

@@ -86,6 +86,7 @@ class BallotClock:
         """Is called when the physical time has gone back, or has proved to be ahead, by more than CLOCK_JUMP_MS."""
         self._ceiling_ms = ceiling_ms
         self._requested_ms = ceiling_ms
+        self._promised_ms = 0
         self._reserve_ms = RESERVE_MS_MIN
         self._last = max(ceiling_ms - EPOCH_MS, 0) * COUNTERS_MAX
         self._waiting: list[Callable[[], None]] = []
@@ -180,7 +181,7 @@ class BallotClock:
         """
         last_ms = (self._last >> COUNTER_BITS) + EPOCH_MS
         if last_ms + self._reserve_ms // 2 >= self._requested_ms:
-            self._request_ceiling(last_ms)
+            self._request_ceiling(last_ms + self._reserve_ms)
         return last_ms < self._ceiling_ms
 
     def check_next_durable(self) -> bool:
@@ -198,8 +199,17 @@ class BallotClock:
         else:
             self._waiting.append(callback)
 
-    def _request_ceiling(self, last_ms: int) -> None:
-        ceiling_ms = last_ms + self._reserve_ms
+    def promise_ceiling(self, lead_ms_min: int, lead_ms: int) -> int:
+        """Return a Unix time below which no later process of this node starts its ballots, even after a graceful stop.
+
+        If that time is less than `lead_ms_min` ahead, also start to move it `lead_ms` ahead.
+        """
+        if (latest_ms := self.latest_ms()) + lead_ms_min > self._requested_ms:
+            self._request_ceiling(latest_ms + lead_ms)
+        self._promised_ms = self._ceiling_ms
+        return self._promised_ms
+
+    def _request_ceiling(self, ceiling_ms: int) -> None:
         self._requested_ms = ceiling_ms
         self._reserve(ceiling_ms, partial(self._on_ceiling_durable, ceiling_ms, self._clock.monotonic_s()))
 
@@ -221,7 +231,7 @@ class BallotClock:
         The caller stores that timestamp, and the clock continues from it after a restart. Tasks that are still running
         cannot send a higher ballot, because when_durable() never releases one.
         """
-        ceiling_ms = (self._last >> COUNTER_BITS) + EPOCH_MS + 1
+        ceiling_ms = max((self._last >> COUNTER_BITS) + EPOCH_MS + 1, self._promised_ms)
         self._ceiling_ms = min(self._ceiling_ms, ceiling_ms)
         self._requested_ms = CLOSED_MS
         return ceiling_ms

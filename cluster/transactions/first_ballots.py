@@ -3,7 +3,7 @@
 The proposer of a register's lowest ballot needs no prepare, because nothing can have been chosen before. A transaction
 record is new if its name contains the time at which the request was created, and two rules give it a lowest ballot:
 
-1. Only the record's owner, the first node of its replica set, uses a ballot from before that time, and only once. A
+1. Only the record's owner (writing/unprepared.py) uses a ballot from before that time, and only once. A
    node that has just started, or has just become the owner, does not use it for requests from before then.
 2. Every other proposal that changes the record has a ballot from that time or later (steps.py).
 

@@ -331,7 +331,11 @@ class Cluster:
 
     def key_with_primary(self, node_id: int) -> bytes:
         """Return a key whose primary is the given node while all nodes are healthy."""
-        return next(key for key in MANY_KEYS if self.topology.replicas_of(key)[0] == node_id)
+        return next(key for key in MANY_KEYS if self.topology.replicas_of(key)[0] == node_id == self.primary_of(key))
+
+    def primary_of(self, key: bytes) -> int:
+        """Return the key's primary while all nodes are healthy. See also the fixture `stored_order`."""
+        return self.nodes[0].peer_health.by_preference(self.topology.replicas_of(key))[0]
 
     def key_without_replica_on(self, node_id: int) -> bytes:
         """Return a key of which the given node holds no replica."""

@@ -11,13 +11,13 @@ The handoff only prevents unknown outcomes and is not needed for safety, so ever
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Container
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 from kvstore.cluster.coordination.forwarding.forwarding import Resubmit
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute
 from kvstore.cluster.protocol.messages.rebalancing import PrimaryHandoffRequest, RebalancingAck
 from kvstore.cluster.protocol.messages.replication import Respond
@@ -56,6 +56,7 @@ class PrimaryHandoff:
         """
         self._held: dict[bytes, PendingWrite] = {}
         self._redirect_until_s = float("-inf")
+        self._pauses = 0
         self._is_stepping_down = False
         self._has_stepped_down = False
 
@@ -83,17 +84,12 @@ class PrimaryHandoff:
         if is_alive():
             await self._services.send(node_id, PrimaryHandoffRequest(self._own_id), deadline_s - self._now_s())
 
-    def on_replicas_changed(self, before: Topology) -> None:
-        """Take over or give up the primary role for the partitions whose replicas differ from the topology `before`."""
-        primary_of = self._context.peer_health.primary_of
-        own_id = self._own_id
-        pairs = enumerate(zip(before.replica_ids, self._topology().replica_ids, strict=True))
-        gained = {
-            partition: previous
-            for partition, (old, new) in pairs
-            if primary_of(new) == own_id != (previous := primary_of(old))
-        }
-        self._start_redirecting()
+    def on_replicas_changed(self, previous_primaries: Sequence[int | None]) -> None:
+        """Take over or give up the primary role after partitions have moved, given each one's primary until now."""
+        primaries = map(self._context.peer_health.primary_of, self._topology().replica_ids)
+        pairs = enumerate(zip(previous_primaries, primaries, strict=True))
+        gained = {partition: old for partition, (old, new) in pairs if new == self._own_id != old}
+        self.start_redirecting()
         self.take_over(gained, sorted({node_id for node_id in gained.values() if node_id is not None}))
 
     async def handle(self, request: PrimaryHandoffRequest, respond: Respond, token: int) -> None:
@@ -103,9 +99,10 @@ class PrimaryHandoff:
             peer_health = self._context.peer_health
             is_well = request.node_id not in peer_health.sick
             is_known = is_well and peer_health.is_writable(request.node_id, needs_space=False)
-            return is_known and all(self._primary_of(key) != request.node_id for key in self._active_keys())
+            primaries = map(self._primary_of, self._active_keys())
+            return is_known and not self._pauses and request.node_id not in primaries
 
-        self._start_redirecting()
+        self.start_redirecting()
         await poll_until(is_drained, HOLD_S, POLL_S)
         respond(token, RebalancingAck())
 
@@ -123,23 +120,40 @@ class PrimaryHandoff:
         """Finish running writes, call `announce`, which must change the primaries, and redirect the other writes."""
         all_partitions = range(self._topology().partitions)
         self._hold(all_partitions)
-        await poll_until(lambda: not self._active_keys(), HOLD_S, POLL_S)
+        await poll_until(self.is_idle, HOLD_S, POLL_S)
         announce()
         self._release_hold(all_partitions)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Hold back all writes, and redirect none, while the nodes may disagree about the primaries."""
+        all_partitions = range(self._topology().partitions)
+        self._pauses += 1
+        self._hold(all_partitions)
+        try:
+            yield
+        finally:
+            self._pauses -= 1
+            self._release_hold(all_partitions)
+
+    def is_idle(self) -> bool:
+        """Return True if this node has no running proposal."""
+        return not self._active_keys()
 
     def _active_keys(self) -> list[bytes]:
         return [key for key in self._primary.queues if key not in self._held]
 
     def _primary_of(self, key: bytes) -> int | None:
-        node_ids = self._topology().replicas_of(key)
-        return self._context.peer_health.primary_of([node_id for node_id in node_ids if node_id not in self._excluded])
+        node_ids = self._context.peer_health.writable(self._topology().replicas_of(key), needs_space=False)
+        return next((node_id for node_id in node_ids if node_id not in self._excluded), None)
 
     @property
     def _excluded(self) -> tuple[int, ...]:
         """The node ids that must not be chosen as primary: this node's own id, once it has stepped down."""
         return (self._own_id,) if self._has_stepped_down else ()
 
-    def _start_redirecting(self) -> None:
+    def start_redirecting(self) -> None:
+        """For REDIRECT_S, pass on the writes of keys that have another primary."""
         self._redirect_until_s = self._now_s() + REDIRECT_S
         self._hooks.may_propose = self._may_start
 
@@ -163,7 +177,7 @@ class PrimaryHandoff:
         is_local_only = isinstance(write.change, Compute)  # A Compute holds a function, which cannot be sent.
         may_redirect = is_redirecting and write.batch.redirects < REDIRECTS_MAX and not is_local_only
         is_overdue = write.deadline_s <= now_s  # The other nodes would reject it, and it would come back even later.
-        if may_redirect and not is_overdue and self._primary_of(key) not in (None, self._own_id):
+        if may_redirect and not (is_overdue or self._pauses) and self._primary_of(key) not in (None, self._own_id):
             redirected = write.detach(write.report)
             redirected.redirects += 1
             self._primary.release(key)

@@ -100,7 +100,7 @@ class WeakWriter:
         While a member is sick, every primary expects other writers.
         """
         key = write.key
-        primary = topology.replicas_of(key)[0]
+        primary = self.context.peer_health.by_preference(topology.replicas_of(key))[0]
         partition = partition_of(key, topology.partitions)
         if primary == self._own_id or self.context.peer_health.sick or self._announcer.renew(partition):
             return True

@@ -4,8 +4,8 @@ A put that skips the prepare cannot read the key's request log, so it cannot tel
 must therefore never be ordered after another attempt of the same request. Request ids and ballots both contain a
 timestamp, and three rules use these timestamps:
 
-1. Only the key's owner skips the prepare. The owner is the first node of the key's replica set. During a membership
-   change, a key has no owner.
+1. Only the key's owner skips the prepare. The owner is the key's first replica, in the stored order or under a lease
+   in the shared order (ownership_lease.py). During a membership change, a key has no owner.
 2. The owner skips the prepare only the first time that it sees an id, and only under a ballot whose timestamp is at
    most FRESH_MS after the id's timestamp.
 3. Every other node proposes the put under a ballot above that bound, so replicas prefer its record to the owner's.
@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections import deque
 
+from kvstore.cluster.coordination.writing.ownership_lease import OwnershipLeases
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange, is_unconditional_put
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, RecordSummary
@@ -63,6 +64,7 @@ class UnpreparedPuts:
         self._own_id = own_id
         self._skew_ms = int(2 * clock_offset_max_s * 1000)
         self._owner_since_ms = ballots.latest_ms()
+        self.leases = OwnershipLeases(ballots)
         self._attempts: dict[RequestId, int] = {}
         """The number of attempts of each recent put that have arrived at this node."""
         self._arrivals: deque[RequestId] = deque()
@@ -103,9 +105,14 @@ class UnpreparedPuts:
         return True
 
     def is_owner(self, key: bytes, created_ms: int, topology: Topology) -> bool:
-        """Return True if this node has been the key's only owner since a request was created."""
-        is_first_replica = topology.change is None and topology.replicas_of(key)[0] == self._own_id
-        return is_first_replica and created_ms > self._owner_since_ms
+        """Return True if this node is the only one that ever owns the key's requests with this creation time."""
+        if topology.change is not None or created_ms <= self._owner_since_ms:
+            return False
+        node_ids = topology.replicas_of(key)
+        lender_id = node_ids[0]
+        if topology.shared_order[node_ids][0] == self._own_id:
+            return lender_id == self._own_id or self.leases.borrow(lender_id, created_ms)
+        return lender_id == self._own_id and self.leases.keep(created_ms)
 
     def lower_bound(self, key: bytes, change: object, topology: Topology) -> int:
         """Return the ballot that this node's proposal of a put must exceed, or NONE if there is no such bound.

@@ -14,13 +14,19 @@ _decode_states = msgspec.msgpack.Decoder(list[ReplicaState | None]).decode
 
 
 class RebalancingAck(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
-    """Confirms that a PrimaryHandoffRequest or RaiseWatermarks was carried out."""
+    """Confirms that a PrimaryHandoffRequest, PauseProposals or RaiseWatermarks was carried out."""
 
 
 class PrimaryHandoffRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=52):
     """Asks a previous primary to reply once it has finished its writes to the keys that the sender is taking over."""
 
     node_id: int
+
+
+class PauseProposals(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=260):
+    """Asks a node to start no proposal until it has switched its order of preference, and to reply once none runs."""
+
+    to_shared_order: bool
 
 
 # -- partition transfer ------------------------------------------------------------------------------------------
@@ -136,5 +142,5 @@ class ProgressRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
 
 StreamRequest = ListPartition | FetchStates | RaiseWatermarks | MeasurePartition
-RebalancingRequest = PrimaryHandoffRequest | StreamRequest | ProgressRequest
+RebalancingRequest = PrimaryHandoffRequest | PauseProposals | StreamRequest | ProgressRequest
 RebalancingReply = RebalancingAck | ListPartitionReply | FetchStatesReply | MeasurePartitionReply | ProgressReply

@@ -246,9 +246,18 @@ class ClusterView:
     def primary(self, partition: int) -> str:
         """Return the name of a partition's primary, or of its first replica if no replica can act as primary."""
         topology = self.topology
-        node_ids = topology.replica_ids[partition]
-        node_id = self._cluster.peer_health.primary_of(node_ids)
-        return topology.by_node_id[node_ids[0] if node_id is None else node_id].name
+        node_id = self._cluster.peer_health.primary_of(topology.replica_ids[partition])
+        return topology.by_node_id[self.preference_list(partition)[0] if node_id is None else node_id].name
+
+    def preference_list(self, partition: int) -> tuple[int, ...]:
+        """Return the ids of a partition's replicas, in the order in which they become its primary."""
+        return self._cluster.peer_health.by_preference(self.topology.replica_ids[partition])
+
+    @property
+    def shared_orders(self) -> list[tuple[int, ...]]:
+        """The order of preference of each replica set, or nothing while each partition uses its stored order."""
+        n = self.topology.n
+        return sorted({node_ids[:n] for node_ids in self._cluster.peer_health.shared_order.values()})
 
     @property
     def convergence(self) -> dict[str, object]:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.cluster import heartbeats, node
+from kvstore.cluster.coordination.forwarding.order_switch import OrderSwitch
 from kvstore.cluster.locks import manager
 from kvstore.cluster.monitors import disk, sickness
 from tests.support.virtual_time import VirtualTimeLoop
@@ -29,6 +30,12 @@ def slow_background_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk, "INTERVAL_S", 2.0)
     monkeypatch.setattr(node, "POLL_S", 1.0)
     monkeypatch.setattr(sickness, "TIMER_INTERVALS_S", (0.5,))
+
+
+@pytest.fixture
+def stored_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make each of three nodes the primary of some keys, as between distant sites, for tests that need several."""
+    monkeypatch.setattr(OrderSwitch, "has_far_member", True)
 
 
 @pytest.fixture(autouse=True)

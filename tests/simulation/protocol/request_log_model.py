@@ -37,7 +37,6 @@ from kvstore.storage.request_log import RequestId
 KEY = b"k"
 NODE_IDS = (0, 1, 2)
 QUORUM = 2
-TOPOLOGY = SimpleNamespace(change=None, replicas_of=lambda key: NODE_IDS)
 CLOCK_OFFSET_MS_MAX = 200
 PURGE_AFTER_MS = 1_000
 
@@ -59,6 +58,8 @@ class RequestLogOptions:
     timeout: float = 0.1
     restart: float = 0.05
     purge: float = 0.0
+    lend: float = 0.0
+    """If not zero, node 1 is first in the shared order, and borrows requests from node 0."""
 
 
 @dataclass(eq=False)
@@ -122,6 +123,7 @@ class RequestLogNode:
     def _start(self, ceiling_ms):
         self.ballots = BallotClock(self, self.node_id, ceiling_ms, lambda _, done: done())
         self.unprepared = UnpreparedPuts(self.ballots, self.node_id, CLOCK_OFFSET_MS_MAX / 1000)
+        self.unprepared.leases._lent_until_ms = 0  # The previous release knows only its ballot ceiling.
         self.prepared = PreparedBallots(lambda _: self.state)
         self.watermark_before_start = self.ballots.ballot_at_age(PURGE_AFTER_MS - CLOCK_OFFSET_MS_MAX)
         self.committed_barrier = NONE
@@ -163,7 +165,7 @@ class RequestLogNode:
     # -- the primary ---------------------------------------------------------------------------------------------
 
     def submit(self, change):
-        if change.request_id is None or self.unprepared.admit(KEY, change, change.request_id, TOPOLOGY):
+        if change.request_id is None or self.unprepared.admit(KEY, change, change.request_id, self.model.topology):
             self.queue.append(WriteAttempt(change))
             self._begin_next()
 
@@ -172,7 +174,7 @@ class RequestLogNode:
             return
         attempt = self.queue.popleft()
         self.attempt = attempt
-        bound = self.unprepared.lower_bound(KEY, attempt.change, TOPOLOGY)
+        bound = self.unprepared.lower_bound(KEY, attempt.change, self.model.topology)
         self.proposer = RecordingProposer(
             KEY,
             attempt.change,
@@ -249,6 +251,8 @@ class RequestLogModel:
     def __init__(self, seed, options):
         self.random = Random(seed)
         self.options = options
+        shared_order = {NODE_IDS: (1, 0, 2) if options.lend else NODE_IDS}
+        self.topology = SimpleNamespace(change=None, replicas_of=lambda key: NODE_IDS, shared_order=shared_order)
         self.acceptor = Acceptor()
         self.now_ms = EPOCH_MS + 1_000_000_000
         self.nodes = [RequestLogNode(self, node_id) for node_id in NODE_IDS]
@@ -275,6 +279,7 @@ class RequestLogModel:
             self._retry: options.retry,
             self._write_back: options.write_back,
             self._purge: options.purge,
+            self._lend: options.lend,
             lambda: random.choice(self.nodes).time_out(): options.timeout,
             lambda: random.choice(self.nodes).restart(): options.restart,
         }
@@ -317,6 +322,13 @@ class RequestLogModel:
 
     def _send(self, change):
         self.nodes[self.random.choice((0, 0, 1, 2))].submit(change)
+
+    def _lend(self):
+        """Let node 0 change its order at random, and send a heartbeat to node 1, which never learns of the change."""
+        lender, borrower = (node.unprepared.leases for node in self.nodes[:2])
+        lender.uses_shared_order = self.random.random() < 0.5
+        lender.on_heartbeat(1, None, is_asking=True)
+        borrower.on_heartbeat(0, lender.lend(), is_asking=False)
 
     def _pause(self):
         self.now_ms += self.random.choice(self.options.pauses_ms)
@@ -405,6 +417,9 @@ PRESETS = {
     "request logs, all kinds of writes": RequestLogOptions(),
     "request logs, puts": RequestLogOptions(
         kinds=("put", "put", "plain put"), loss=0.25, pauses_ms=(1, 5, 30, 150), restart=0.3
+    ),
+    "request logs, lent": RequestLogOptions(
+        kinds=("put", "put", "plain put"), loss=0.25, pauses_ms=(1, 5, 30, 150), restart=0.3, lend=0.3
     ),
     "request logs, conditions": RequestLogOptions(kinds=("create", "delete", "swap"), loss=0.25, timeout=0.5),
     "request logs, trimmed": RequestLogOptions(pauses_ms=(1, 30, 61_000, 601_000)),

@@ -105,6 +105,7 @@ def describe_cluster(service: HttpService) -> dict[str, Any]:
             {"name": node.name, "peer": node.peer, "zone": node.zone} for node in service.cluster.admin.candidates()
         ],
         "placement": view.topology.placement,
+        "shared_orders": view.shared_orders,
         "moving": view.topology.moving_partitions,
         "authentication": service.access is not None,
         "restore_unfinished": view.restore_status.is_unfinished,
@@ -125,10 +126,14 @@ async def recent_traffic(context: RequestContext) -> Response:
 
 async def preference_lists(context: RequestContext) -> Response:
     """Handle GET /v1/cluster/homes: list the replicas of each partition, and the nodes that it is moving to."""
-    topology = context.service.view.topology
+    view = context.service.view
+    topology = view.topology
     partitions = [
-        {"replicas": [*map(topology.name_of, owners)], "arriving": topology.names(set(all_replicas) - set(owners))}
-        for owners, all_replicas in zip(topology.owners, topology.replica_ids, strict=True)
+        {
+            "replicas": [topology.name_of(node_id) for node_id in node_ids if node_id in owners],
+            "arriving": topology.names(set(node_ids) - set(owners)),
+        }
+        for owners, node_ids in zip(topology.owners, map(view.preference_list, range(topology.partitions)), strict=True)
     ]
     for partition, (_, *future_sets) in zip(partitions, topology.replica_sets, strict=True):
         for node_ids in future_sets:
@@ -153,7 +158,7 @@ async def placement(context: RequestContext) -> Response:
             "epoch": topology.epoch,
             "n": topology.n,
             "primary": view.primary(partition),
-            "replicas": [_describe_replica(view, node_id, versions) for node_id in topology.replica_ids[partition]],
+            "replicas": [_describe_replica(view, node_id, versions) for node_id in view.preference_list(partition)],
         }
     )
 

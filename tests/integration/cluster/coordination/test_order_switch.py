@@ -1,0 +1,119 @@
+"""Tests which order of preference the nodes use, the switch between the two, and the ownership of request ids."""
+
+import asyncio
+
+import pytest
+
+from kvstore.cluster.coordination.writing.ownership_lease import ASK_MS
+from kvstore.cluster.model.requests import WriteOk
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.messages.replication import Accept
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_PROTOCOL
+from tests.support.in_process_cluster import MANY_KEYS, Cluster, Delivery, form_cluster, until
+
+KEYS = MANY_KEYS[:24]
+
+
+def primaries(cluster: Cluster) -> list[int | None]:
+    """Return the primary of each partition, on which all nodes must agree."""
+    views = [list(map(node.peer_health.primary_of, cluster.topology.replica_ids)) for node in cluster.nodes]
+    assert views == [views[0]] * len(views)
+    return views[0]
+
+
+def stored_primaries(cluster: Cluster) -> list[int]:
+    return [node_ids[0] for node_ids in cluster.topology.replica_ids]
+
+
+def owners(cluster: Cluster, key: bytes, created_ms: int) -> list[int]:
+    return [n.node_id for n in cluster.nodes if n.fast_path.unprepared.is_owner(key, created_ms, cluster.topology)]
+
+
+async def borrowed_key(cluster: Cluster) -> bytes:
+    """Return a key whose requests node 0 has borrowed from node 1."""
+    key = next(key for key in KEYS if cluster.topology.replicas_of(key)[0] == 1)
+    await until(lambda: owners(cluster, key, cluster.nodes[0].ballots.now_ms()) == [0], 2)
+    return key
+
+
+async def test_replica_set_has_one_primary_only_while_all_members_are_upgraded() -> None:
+    cluster = await form_cluster(protocols={2: PREVIOUS_PROTOCOL})
+    assert primaries(cluster) == stored_primaries(cluster)
+    for protocol, expected in (LATEST_PROTOCOL, [0] * 8), (PREVIOUS_PROTOCOL, stored_primaries(cluster)):
+        cluster.protocols[2] = protocol
+        await cluster.start_node(2, await cluster.kill(2))
+        await asyncio.sleep(1)
+        assert primaries(cluster) == expected
+
+
+async def test_all_nodes_spread_the_primaries_if_one_has_a_distant_member() -> None:
+    cluster = await form_cluster()
+    cluster.network.add_rule(Delivery.DELIVERED, source=1, target=2, reply_delay_s=0.06)
+    await asyncio.sleep(4)
+    assert primaries(cluster) == stored_primaries(cluster)
+
+
+@pytest.mark.parametrize("first", range(3))
+@pytest.mark.parametrize("to_shared_order", [False, True])
+async def test_no_write_fails_although_the_nodes_switch_at_different_times(first: int, to_shared_order: bool) -> None:
+    cluster = await form_cluster()
+    distances = cluster.nodes[first].peer_health.distances
+    distances.record = lambda *_: None
+    if to_shared_order:
+        distances.far[(first + 1) % 3] = 0.02
+    await asyncio.sleep(5)
+    cluster.network.add_rule(Delivery.DELIVERED, Accept, reply_delay_s=0.005)
+    cluster.network.add_rule(Delivery.SILENT, Heartbeat, source=first, target=(first + 1) % 3)
+    cluster.nodes[(first + 1) % 3].peer_health.distances.record = lambda *_: None
+    outcomes = []
+
+    async def write(via: int, key: bytes) -> None:
+        while any(node.order_switch.is_shared != to_shared_order for node in cluster.nodes):
+            outcomes.append(await cluster.put(via, key, b"value"))
+            await asyncio.sleep(0.004)
+
+    writers = asyncio.gather(*(write(via, key) for via in range(3) for key in KEYS[:5]))
+    await asyncio.sleep(0.02)
+    distances.far = {} if to_shared_order else {(first + 1) % 3: 0.02}
+    cluster.nodes[first].order_switch.check()
+    await asyncio.sleep(0.05)
+    cluster.network.heal()
+    await asyncio.wait_for(writers, 1)
+    assert {type(outcome) for outcome in outcomes} == {WriteOk}
+
+
+@pytest.mark.parametrize("is_graceful", [False, True])
+async def test_restarted_lender_starts_after_the_requests_that_it_has_lent(is_graceful: bool) -> None:
+    cluster = await form_cluster()
+    await borrowed_key(cluster)
+    if is_graceful:
+        await cluster.nodes[1].drain(1)
+        await asyncio.sleep(0.01)
+    _, until_ms = cluster.nodes[0].order_switch.leases.borrowed[1]
+    assert until_ms > cluster.nodes[1].ballots.now_ms()
+    await cluster.add(1, directory=await cluster.kill(1))
+    assert cluster.nodes[1].ballots.latest_ms() >= until_ms  # The previous release owns only later requests.
+
+
+async def test_request_has_one_owner_although_a_cut_off_node_misses_a_rollback() -> None:
+    cluster = await form_cluster()
+    key = await borrowed_key(cluster)
+    cluster.network.cut_off(0)
+    cluster.protocols[1] = PREVIOUS_PROTOCOL
+    await cluster.start_node(1, await cluster.kill(1))
+    now_ms = cluster.nodes[0].ballots.now_ms()
+    assert cluster.nodes[0].order_switch.is_shared
+    assert all(len(owners(cluster, key, now_ms + ms)) <= 1 for ms in range(-2000, 5000, 10))
+    assert owners(cluster, key, now_ms + 5000) == [1]
+
+
+@pytest.mark.extended
+async def test_lease_has_no_gaps_while_it_is_used_and_ends_afterwards() -> None:
+    cluster = await form_cluster()
+    key = await borrowed_key(cluster)
+    ballots = cluster.nodes[0].ballots
+    for _ in range(100):
+        await asyncio.sleep(0.03)
+        assert owners(cluster, key, ballots.now_ms() + 200) == [0]
+    await asyncio.sleep(ASK_MS / 1000 + 5)
+    assert owners(cluster, key, ballots.now_ms()) == []
