@@ -23,6 +23,8 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.storage.keyspace import key_in_partition, partition_of
 
+NO_RECORD_YET = b""
+"""The record key of a transaction that may join a group. It gets a record of its own only if it has to run alone."""
 RECORD_NEEDS_SPACE = (
     "Disk full: a transaction or an idempotency record needs free space, even for a delete. "
     "Delete the keys outside a transaction and without an Idempotency-Key"

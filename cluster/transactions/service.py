@@ -1,4 +1,4 @@
-"""Runs the transactions that this node coordinates: it checks them, batches them, and retries after conflicts."""
+"""Runs the transactions that this node coordinates: it checks them, groups them, and retries after conflicts."""
 
 from __future__ import annotations
 
@@ -40,8 +40,10 @@ from kvstore.cluster.transactions.abandoned import AbandonedTransactions
 from kvstore.cluster.transactions.batch_transaction import Batch, BatchTransaction
 from kvstore.cluster.transactions.confirmation import IntentChecker
 from kvstore.cluster.transactions.first_ballots import FirstBallots
+from kvstore.cluster.transactions.group_runner import GroupMember, OpenGroups
 from kvstore.cluster.transactions.history_transaction import HistoryTransaction
 from kvstore.cluster.transactions.outcomes import (
+    NO_RECORD_YET,
     RECORD_NEEDS_SPACE,
     PendingTransaction,
     TransactionOutcome,
@@ -61,6 +63,8 @@ The rest is kept for the commit, so that the request does not end with an unknow
 """
 UNLOCKED_TRIES = 3
 """After this many conflicts, a transaction also locks the keys that it only reads, even if it saw none change."""
+BUSY_ATTEMPTS = 8
+"""With this many attempts in progress, a coordinator forms larger groups, although their commits come later."""
 EXPIRY_BATCH_S = 0.1
 """How long finished transactions are collected, so that the TTLs of their stored outcomes are set in one batch."""
 
@@ -83,6 +87,9 @@ class TransactionService:
         """The ids of the transaction attempts that this node is currently coordinating."""
         self._expiry_steps: list[tuple[bytes, TransactionStep]] = []
         self._batcher = WriteBatcher(services.tasks, self._run_batch, self._now_s)
+        self._groups = OpenGroups(services, self._begin_group)
+        self._unanswered = 0
+        """The number of attempts that have not returned their outcome yet."""
         self._strategies = LockStrategyChooser()
         self._checker = IntentChecker(services)
         self.abandoned = AbandonedTransactions(services, self._runner, self._running)
@@ -100,9 +107,11 @@ class TransactionService:
         needs_record = request.idempotency_key is not None or request.history
         if not needs_record and len(request.operations) == 1 and request.operations[0][1].writes:
             return await self._run_single_operation(*request.operations[0], request.needed, deadline_s)
-        pending = self._with_record(request, deadline_s)
-        request.record_keys.append(pending.record_key)
         may_share = can_be_batched(request, self._services.topology().majority)
+        if may_share and request.idempotency_key is None:
+            pending = PendingTransaction(request, NO_RECORD_YET, deadline_s)
+        else:
+            pending = self._with_record(request, deadline_s)
         outcome = await self._batcher.submit(pending) if may_share else None
         outcome = outcome or await self._run_with_retries(pending)
         if isinstance(outcome, TxnCompleted) and outcome.is_replay and isinstance(outcome.result, TxnApplied):
@@ -168,10 +177,12 @@ class TransactionService:
             return [await self._run_with_retries(members[0])]
         batch = Batch(members, self._context.ballots.now_ms())
         first = min(members, key=lambda member: member.deadline_s)
-        combined = self._with_new_record(batch.as_request(first.request.timeout_s), first.deadline_s)
+        request = batch.as_request(first.request.timeout_s)
+        created_ms = self._context.ballots.latest_ms()  # No idempotency record of a member is younger.
+        combined = PendingTransaction(request, NO_RECORD_YET, first.deadline_s, created_ms, has_waited=True)
+        outcome = await self._run_with_retries(combined, batch)
         for member in members:
-            member.request.record_keys.append(combined.record_key)
-        outcome = await self._run_with_retries(replace(combined, has_waited=True), batch)
+            member.request.record_keys.extend(request.record_keys)
         positions = range(len(members))
         if isinstance(outcome, TxnCompleted):
             results = map(batch.results.get, positions)
@@ -196,17 +207,18 @@ class TransactionService:
                 strategy = LockStrategy.IN_ORDER if conflicts else LockStrategy.AT_ONCE
             if (unavailable := self._check_replicas(request, pending.record_key)) is not None:
                 return unavailable
-            attempt, runner = self._new_attempt(pending, strategy, is_first=not conflicts)
-            majority = self._services.topology().majority
-            txn: transaction.Transaction
-            if batch is None:
-                kind = HistoryTransaction if request.history else transaction.Transaction
-                txn = kind(request, attempt, runner.propose, runner.check, majority)
+            member = None
+            if not conflicts and strategy is LockStrategy.AT_ONCE and self._may_join_group(pending, locked_keys):
+                member = self._groups.join(pending, is_busy=self._unanswered >= BUSY_ATTEMPTS)
+            if member is not None:
+                attempt, runner = member.group.attempt, self._runner_of(pending, is_first=True)
+                request.record_keys.append(attempt.record_key)
             else:
-                runner.claim_first_ballot = partial(self._claim_first_ballot, batch.created_ms)
-                txn = BatchTransaction(batch, request, attempt, runner.propose, runner.check, majority)
-            check_locally = None if conflicts else partial(runner.check_locally, pending.record_key)
-            outcome = await self._run_attempt(txn, runner, pending, strategy, unlocked_keys, check_locally)
+                pending = self._with_own_record(pending)
+                attempt, runner = self._new_attempt(pending, strategy, is_first=not conflicts)
+            txn = self._new_transaction(request, batch, attempt, runner, member)
+            check_locally = None if conflicts or member else partial(runner.check_locally, pending.record_key)
+            outcome = await self._run_attempt(txn, runner, pending, strategy, unlocked_keys, check_locally, member)
             if txn.late_unlocks:
                 # Send the unlocks before the response, or the caller's next transaction could overtake them and fail.
                 await asyncio.sleep(0)
@@ -221,6 +233,35 @@ class TransactionService:
             if txn.has_outdated_read or conflicts >= UNLOCKED_TRIES:
                 unlocked_keys = set()
         return BUSY
+
+    def _new_transaction(
+        self,
+        request: TransactionRequest,
+        batch: Batch | None,
+        attempt: TxnAttempt,
+        runner: StepRunner,
+        member: GroupMember | None,
+    ) -> transaction.Transaction:
+        majority = self._services.topology().majority
+        if batch is None:
+            kind = HistoryTransaction if request.history else transaction.Transaction
+            return kind(request, attempt, runner.propose, runner.check, majority, member)
+        runner.claim_first_ballot = partial(self._claim_first_ballot, batch.created_ms)
+        return BatchTransaction(batch, request, attempt, runner.propose, runner.check, majority, member)
+
+    def _may_join_group(self, pending: PendingTransaction, locked_keys: Set[bytes]) -> bool:
+        """Return True if the first attempt of a transaction or a batch should share its record with others.
+
+        A member does not wait for a locked key, which is the fastest way to get a single contended one. Between distant
+        sites, a member would lose its joint confirmation, and could wait for a round trip that only another one needs.
+        """
+        if pending.record_key or not self._unanswered or self._context.peer_health.distances.far:
+            return False
+        return len(locked_keys) > 1 or not pending.has_waited
+
+    def _begin_group(self, first: PendingTransaction) -> tuple[TxnAttempt, StepRunner]:
+        pending = self._with_new_record(first.request, first.deadline_s)
+        return self._new_attempt(pending, LockStrategy.AT_ONCE, is_first=True)
 
     def _claim_first_ballot(self, created_ms: Mapping[bytes, int], key: bytes) -> int:
         return self._first_ballots.claim(key, created_ms[key]) if created_ms.get(key) else NONE
@@ -237,11 +278,7 @@ class TransactionService:
         context = self._context
         number = context.random.getrandbits(63) & ~1 | (strategy is LockStrategy.WITH_PRIORITY)
         began_ms = max(context.ballots.latest_ms(), created_ms)
-        runner = self._runner(pending.deadline_s, created_ms)
-        runner.lock_deadline_s = _lock_deadline_s(pending)
-        runner.needed = request.needed
-        runner.above = request.above
-        runner.trusts_own_replica = is_first
+        runner = self._runner_of(pending, is_first=is_first)
         if is_first and (
             request.idempotency_key is not None or any(operation.writes for _, operation in request.operations)
         ):
@@ -251,18 +288,28 @@ class TransactionService:
                 runner.prepare_commit(record_key)
         return TxnAttempt(record_key, number, self._services.node_id, began_ms), runner
 
+    def _runner_of(self, pending: PendingTransaction, *, is_first: bool) -> StepRunner:
+        runner = self._runner(pending.deadline_s, pending.created_ms)
+        runner.lock_deadline_s = _lock_deadline_s(pending)
+        runner.needed = pending.request.needed
+        runner.above = pending.request.above
+        runner.trusts_own_replica = is_first
+        return runner
+
     async def _run_attempt(
         self,
         txn: transaction.Transaction,
         runner: StepRunner,
         pending: PendingTransaction,
         strategy: LockStrategy,
-        unlocked_keys: Set[bytes] = frozenset(),
-        check_locally: transaction.CheckLocally | None = None,
+        unlocked_keys: Set[bytes],
+        check_locally: transaction.CheckLocally | None,
+        member: GroupMember | None,
     ) -> TransactionOutcome:
         """Run one attempt of a transaction with the given lock strategy. Return BUSY if the attempt hit a conflict."""
         request = pending.request
         self._running.add(txn.attempt.number)
+        self._unanswered += 1
         try:
             if txn.attempt.has_priority:
                 with self._strategies.mark_contested(dict(request.operations).keys() - unlocked_keys):
@@ -274,18 +321,22 @@ class TransactionService:
                 check_locally=check_locally,
             )
         finally:
+            self._unanswered -= 1
             if txn.late_unlocks:
-                runner.begin(txn.late_unlocks, partial(self._on_unlocked, txn))
+                runner.begin(txn.late_unlocks, partial(self._on_unlocked, txn, member))
             else:
-                self._on_attempt_ended(txn)
+                self._on_attempt_ended(txn, member)
 
-    def _on_unlocked(self, txn: transaction.Transaction, outcomes: Sequence[ChangeOutcome]) -> None:
+    def _on_unlocked(
+        self, txn: transaction.Transaction, member: GroupMember | None, outcomes: Sequence[ChangeOutcome]
+    ) -> None:
         txn.finish(outcomes)
-        self._on_attempt_ended(txn)
+        self._on_attempt_ended(txn, member)
 
-    def _on_attempt_ended(self, txn: transaction.Transaction) -> None:
-        self._running.discard(txn.attempt.number)
-        if txn.may_expire_record:
+    def _on_attempt_ended(self, txn: transaction.Transaction, member: GroupMember | None) -> None:
+        if member is None or member.end():
+            self._running.discard(txn.attempt.number)
+        if txn.may_expire_record and (member is None or member.group.on_unlocked()):
             self._allow_expiry(txn.attempt)
 
     async def _run_with_priority(
@@ -309,10 +360,18 @@ class TransactionService:
     def _with_record(self, request: TransactionRequest, deadline_s: float) -> PendingTransaction:
         """Choose the internal key that stores a transaction's outcome. All retries of the request get the same key."""
         if (idempotency_key := request.idempotency_key) is None:
-            return self._with_new_record(request, deadline_s)
+            return self._with_own_record(PendingTransaction(request, NO_RECORD_YET, deadline_s))
         first_key = min(dict(request.operations))
         record_key = idempotency_key.record_key(first_key, self._services.topology().partitions)
+        request.record_keys.append(record_key)
         return PendingTransaction(request, record_key, deadline_s, idempotency_key.created_ms)
+
+    def _with_own_record(self, pending: PendingTransaction) -> PendingTransaction:
+        if pending.record_key:
+            return pending
+        own = self._with_new_record(pending.request, pending.deadline_s)
+        pending.request.record_keys.append(own.record_key)
+        return replace(own, has_waited=pending.has_waited)
 
     def _with_new_record(self, request: TransactionRequest, deadline_s: float) -> PendingTransaction:
         first_key = min(dict(request.operations))
@@ -332,7 +391,8 @@ class TransactionService:
         writable = self._context.peer_health.writable
         if len(writable(members := tuple(topology.by_node_id))) == len(members):
             return None
-        for key, needed in [(record_key, topology.majority), *((key, request.needed) for key, _ in request.operations)]:
+        record = [(record_key, topology.majority)] if record_key else []  # A new one has the replicas of a key.
+        for key, needed in [*record, *((key, request.needed) for key, _ in request.operations)]:
             alive = writable(node_ids := topology.replicas_of(key))
             if (reachable := topology.votes_of(key)(alive)) < min(needed, topology.n):
                 if request.deleted_keys and alive != writable(node_ids, needs_space=False):

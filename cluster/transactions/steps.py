@@ -74,6 +74,9 @@ class StepRunner:
         self.claim_first_ballot: Callable[[bytes], int] | None = None
         """Returns the ballot under which the idempotency record of a batch's member needs no prepare, or NONE."""
 
+    def remaining_s(self) -> float:
+        return self._deadline_s - self._context.clock.monotonic_s()
+
     async def propose(self, steps: Steps) -> list[ChangeOutcome]:
         """Run the steps of one phase concurrently, and return their outcomes in order.
 
@@ -85,7 +88,7 @@ class StepRunner:
             self.begin(steps, partial(set_result_once, finished))
             outcomes = await finished
             must_retry = type(outcomes[0]) is not ReadBackResult and type(steps[0][1]) is CommitOrAbort
-            if not must_retry or self._context.clock.monotonic_s() + RETRY_DELAY_S >= self._deadline_s:
+            if not must_retry or self.remaining_s() <= RETRY_DELAY_S:
                 return outcomes
             await asyncio.sleep(RETRY_DELAY_S)
 

@@ -81,7 +81,9 @@ class WriteBatcher:
     async def submit(self, pending: PendingTransaction) -> TransactionOutcome | None:
         """Run a transaction in the next batch for its keys. Return None if it was not applied and must run alone."""
         request = pending.request
-        keys = {key for key, operation in request.operations if operation.writes} | {pending.record_key}
+        keys = {key for key, operation in request.operations if operation.writes}
+        if pending.record_key:
+            keys.add(pending.record_key)
         until_s = pending.deadline_s - (1 - WAITING_SHARE) * request.timeout_s
         while not (keys.isdisjoint(self._running_keys) and self._waiting_keys.keys().isdisjoint(keys)):
             pending = replace(pending, has_waited=True)
