@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from kvstore.api.idempotency.request_ids import from_uuid7
 from kvstore.backends.cluster.pool.request_ids import RequestIdSeries
 from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level, majority
@@ -43,6 +44,7 @@ from kvstore.storage.request_log import RequestId
 from tests.simulation.history import ClientOperation, Violation
 from tests.simulation.loop import WALL_START_MS
 from tests.simulation.machine import CONNECTION_BROKEN, ConnectionBroken, ConnectionRefused
+from tests.support.uuids import uuid7
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld
@@ -334,6 +336,9 @@ class SimulatedClient:
         series.unfinished[number] = None
         series.created_ms = max(series.created_ms, WALL_START_MS + int(self.loop.time() * 1000))
         request = RequestId(series.client, number, series.created_ms, next(iter(series.unfinished)))
+        if self.options.uuids and random.random() < self.options.uuids:  # The HTTP layer waits out a later time.
+            unix_ms = series.created_ms - random.choice((0, 0, 300, 5_000, 30_000))
+            request = from_uuid7(uuid7(unix_ms=unix_ms, random_bits=series.client << 14 | number), 0)
 
         async def attempt(target: int, delay_s: float = 0.0) -> Any:
             await asyncio.sleep(delay_s)

@@ -57,6 +57,8 @@ class SimulationOptions:
     vote_clients: int = 0
     transaction_clients: int = 0
     """Extra clients that use atomic operations and transactions. If there are any, so does every second lock client."""
+    uuids: float = 0.0
+    """The share of request ids that are version 7 UUIDs, with a counter and from a clock that may be behind."""
     request_ids: float = 0.0
     """The share of strong single-key writes that have a request id, and are retried and duplicated."""
     race_clients: int = 0
@@ -273,6 +275,7 @@ def _draw_options_without_history(seed: int) -> SimulationOptions:
     options = _draw_single_key_options(seed)
     random = Random(f"transactions of {seed}")
     options = replace(options, request_ids=Random(f"request ids of {seed}").choice((0.0, 0.5, 1.0)))
+    options = replace(options, uuids=Random(f"UUIDs of {seed}").choice((0.0, 0.5, 1.0)))
     options = replace(options, loses_logs=Random(f"lost logs of {seed}").random() < 0.5)
     if seed % 3 != 1:
         return options

@@ -18,10 +18,12 @@ from tests.specification.model.retries import FAILED_CONDITIONS
 from tests.specification.model.state import Refused
 from tests.specification.rules.documents import parse, present
 from tests.specification.rules.writes import WriteRules
+from tests.support.uuids import uuid7
 
 JSON = {"Content-Type": "application/json"}
 REPLAYED = "Idempotent-Replayed"
 PAGES_MAX = 60
+SINGLE_KEY_PATHS = ("/v1/kv/", "/v1/incr/", "/v1/append/", "/v1/touch/", "/v1/getset/")
 
 
 @dataclass(frozen=True)
@@ -133,6 +135,8 @@ class HttpClient(WriteRules):
         is_kept = not isinstance(expected, Refused) or FAILED_CONDITIONS.issuperset(expected.args)
         if not is_kept or _only_reads(request) or self.dice.chance(0.7):
             return self.check_request(expected, request, status)
+        if request.path.startswith(SINGLE_KEY_PATHS) and self.dice.chance(0.4):
+            return self._check_write_with_uuid(expected, request)
         request = request.with_headers({"Idempotency-Key": f"request-{self.dice.getrandbits(32)}"})
         first = self.check_request(expected, request, status)
         self.become(self.any_caller()._replace(token=self.caller.token))
@@ -143,6 +147,22 @@ class HttpClient(WriteRules):
         if request.method == "PUT" and request.path.startswith("/v1/kv/"):
             other = replace(request, body=b"0" if request.body == b"1" else b"1")
             self.check_request(Refused("IdempotencyKeyReused"), other)
+        self.seen["replayed request"] += 1
+        return first
+
+    def _check_write_with_uuid(self, expected: Any, request: Request) -> Response:
+        """A version 7 UUID is a request id in any spelling and at any node, unless its time is wrong."""
+        request = replace(request, query=request.query | {"idempotency": "logged", "consistency": "strong"})
+        bits = self.dice.getrandbits(74)
+        if not isinstance(expected, Refused):
+            for ahead_ms, status in ((60_000, 400), (-601_000, 504)):
+                refused = self.send(request.with_headers({"Idempotency-Key": uuid7(ahead_ms, random_bits=bits)}))
+                self.compare("the status of a write with a wrong clock", status, refused.status)
+        uuid = uuid7(random_bits=bits)
+        first = self.check_request(expected, request.with_headers({"Idempotency-Key": uuid}))
+        self.become(self.any_caller()._replace(token=self.caller.token))
+        second = self.check_request(expected, request.with_headers({"Idempotency-Key": f'"{uuid.upper()}"'}))
+        self.compare("the version of a retry with a UUID", first.json.version, second.json.version)
         self.seen["replayed request"] += 1
         return first
 
