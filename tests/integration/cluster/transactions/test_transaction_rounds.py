@@ -33,6 +33,8 @@ from tests.integration.cluster.request_helpers import keys_with_same_replicas, p
 from tests.support.in_process_cluster import ROUND_TRIP_S, Cluster, Delivery, form_cluster, until
 from tests.support.message_recorder import record_requests
 
+pytestmark = pytest.mark.usefixtures("stored_order")
+
 SLOW_S = 0.03
 """The time that a reply to a prepare or an accept takes. Everything else is much faster."""
 
