@@ -20,7 +20,7 @@ from time import perf_counter
 from tests.simulation.history import Violation
 from tests.simulation.liveness.probes import NoProgress
 from tests.simulation.liveness.shapes import SHAPES, draw_liveness_options
-from tests.simulation.options import SimulationOptions, draw_mirror_options, draw_options, draw_quorum_options
+from tests.simulation.options import MODES, SimulationOptions, draw_options
 from tests.simulation.runner import SeedReport, run_seed
 
 VIOLATION_EXIT_CODE = 9
@@ -117,6 +117,7 @@ def features(options: SimulationOptions) -> list[str]:
         "locks": options.lock_clients,
         "fenced writes": options.lock_clients and options.fenced,
         "atomic operations and transactions": options.transaction_clients,
+        "groups of transactions": options.group_clients,
         "idempotency keys": options.idempotency_keys,
         "votes": options.vote_clients,
         "bursts of writes to one key": options.bursts,
@@ -180,10 +181,10 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=1, help="number of parallel processes (default: 1)")
     parser.add_argument("--liveness", action="store_true", help="require progress beside a lasting fault")
     parser.add_argument("--shape", action="append", choices=SHAPES, help="run only the liveness seeds of this shape")
-    parser.add_argument("--mirrors", action="store_true", help="add clients that keep a mirror")
-    parser.add_argument("--quorums", action="store_true", help="add clients with random levels, r and w")
+    for name, (draw, text) in MODES.items():
+        parser.add_argument(f"--{name}", dest="draw", action="store_const", const=draw, help=text)
     arguments = parser.parse_args()
-    draw = draw_mirror_options if arguments.mirrors else draw_quorum_options if arguments.quorums else draw_options
+    draw = arguments.draw or draw_options
     if arguments.liveness or arguments.shape:
         draw = draw_liveness_options
     seeds = range(arguments.first, arguments.first + arguments.seeds)

@@ -147,6 +147,26 @@ class FaultInjector:
         await self._sleep(0.05 if loses == "some" else random.expovariate(1 / options.down_s))
         self._start(machine)
 
+    async def crash_coordinator(self, machine: Machine, random: Random) -> None:
+        """Kill or pause a node at a random step of the transactions that it has just received."""
+        options = self._options
+        await self._sleep(random.random() * 5 * (2 * options.delay_s + options.commit_s))
+        process = machine.process
+        if process is None or process.lifetime.is_paused or self._loop.time() >= self._world.faults_end_s:
+            return
+        if self._world.is_rolled_back:  # See _kill().
+            return
+        is_killed = random.random() < 0.6
+        self._record(f"the coordinator {machine.name} is {'killed' if is_killed else 'paused'}", "coordinator crash")
+        if is_killed:
+            machine.kill("kill -9", notifies_peers=random.random() < 0.6)
+        else:
+            process.lifetime.pause()
+        await self._sleep(random.expovariate(1 / options.down_s))
+        if process.lifetime.is_alive and process.lifetime.is_paused:
+            process.lifetime.resume()
+        self._start(machine)
+
     def _replacement_directory(self, machine: Machine, loses: str) -> MemoryDirectory | None:
         """Return the data directory that replaces the machine's own, or None if the machine must keep its state."""
         world = self._world

@@ -71,6 +71,8 @@ from kvstore.cluster.routing import RequestRouter
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.snapshots.open_snapshots import ReplicaSnapshot
+from kvstore.cluster.transactions import group_runner
+from kvstore.cluster.transactions.group import Group
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.transactions.transaction import Transaction
 from kvstore.cluster.watching.change_log import ChangeLog
@@ -84,6 +86,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.log_finding import LogFinding
 from tests.simulation import (
     coordinator_failures,
+    group_patches,
     large_sites,
     mirror_patches,
     mirror_scenarios,
@@ -195,6 +198,8 @@ _STATE_LOSS = replace(
 _TRANSACTIONS = replace(
     coordinator_failures.QUIET, transaction_clients=5, keys=2, duration_s=2.0, think_s=0.1, delay_s=0.003
 )
+_GROUPS = replace(_TRANSACTIONS, transaction_clients=0, group_clients=2, think_s=0.2, timeout_s=1.0)
+_DISTURBED_GROUPS = replace(_GROUPS, duration_s=4.0, tail=0.03, loss=0.02, coordinator_crashes=0.3, down_s=0.8)
 _PROGRESS = replace(draw_partition_options(0, "progress"), nodes=3, keys=2, delay_s=0.016)
 _LATER_WRITE = replace(_PROGRESS, keys=6, partition_client="later write")
 _SCRIPTED_PARTITION = replace(_PROGRESS, partition_client="", timeout_s=5.0)
@@ -554,6 +559,48 @@ MUTANTS = (
         "A retry that joins a batch is applied a second time.",
         lambda: [patch("kvstore.cluster.transactions.batch_transaction.RECORD_ABSENT", ALWAYS)],
         replace(_TRANSACTIONS, idempotency_keys=1.0),
+    ),
+    Mutant(
+        "group-shares-keys",
+        "The members of a group have no key in common.",
+        "A member takes the intent of another one for its own.",
+        lambda: [patch.object(Group, "join", group_patches.join_with_any_keys)],
+        replace(_GROUPS, transaction_clients=2),
+    ),
+    Mutant(
+        "group-lists-one-intent",
+        "The record of a group lists all intents of each member that commits.",
+        "A transaction is applied to only one of its keys.",
+        lambda: [patch.object(Group, "add", group_patches.add_only_first_key)],
+        _GROUPS,
+    ),
+    Mutant(
+        "group-takes-late-member",
+        "A member that is ready only after the commit was sent is left out.",
+        "It is acknowledged, but its intents are rolled back.",
+        lambda: [patch.object(Group, "add", group_patches.add_after_seal)],
+        _DISTURBED_GROUPS,
+    ),
+    Mutant(
+        "group-lists-failed-member",
+        "The record of a group lists no intent of a member that has failed.",
+        "Half of a failed transaction is applied if its rollback is lost.",
+        lambda: [patch.object(Transaction, "_lock_all", group_patches.list_intents_of_failed_member)],
+        _DISTURBED_GROUPS,
+    ),
+    Mutant(
+        "group-unknown-taken-for-abort",
+        "If the commit of a group gets no reply, the outcome of each member is unknown.",
+        "A member that has committed is reported as not applied, or runs again.",
+        lambda: [patch.object(group_runner, "store_outcome", group_patches.take_unknown_for_abort)],
+        _DISTURBED_GROUPS,
+    ),
+    Mutant(
+        "group-ignores-abort",
+        "No member commits if another node has aborted the group.",
+        "A coordinator that was paused acknowledges members whose intents were rolled back.",
+        lambda: [patch.object(group_runner, "store_outcome", group_patches.ignore_abort)],
+        _DISTURBED_GROUPS,
     ),
     Mutant(
         "summaries-not-compared",

@@ -59,6 +59,10 @@ class SimulationOptions:
     """Extra clients that use atomic operations and transactions. If there are any, so does every second lock client."""
     uuids: float = 0.0
     """The share of request ids that are version 7 UUIDs, with a counter and from a clock that may be behind."""
+    group_clients: int = 0
+    """Clients whose transactions share their records (see group_clients.py)."""
+    coordinator_crashes: float = 0.0
+    """The share of a group client's steps during which its node is killed or paused."""
     request_ids: float = 0.0
     """The share of strong single-key writes that have a request id, and are retried and duplicated."""
     race_clients: int = 0
@@ -240,6 +244,35 @@ def draw_quorum_options(seed: int) -> SimulationOptions:
     return options if options.quorum_clients else with_quorum_clients(options)
 
 
+def draw_group_options(seed: int) -> SimulationOptions:
+    """Return a seed's faults, with group clients as most of the load, and coordinators that crash."""
+    random = Random(f"groups of {seed}")
+    options = _draw_single_key_options(seed)
+    return replace(
+        options,
+        clients=1,
+        lock_clients=0,
+        vote_clients=0,
+        group_clients=2,
+        history_clients=random.choice((0, 0, 2)),
+        idempotency_keys=random.choice((0.0, 0.0, 0.3)),
+        duration_s=5.0,
+        think_s=0.3,
+        coordinator_crashes=random.choice((0.1, 0.3)),
+        down_s=min(options.down_s, 1.0),
+        sweep_every_s=random.choice((2.0, 10.0)),
+        move_bytes_per_s=max(options.move_bytes_per_s, 20_000),
+    )
+
+
+MODES = {
+    "mirrors": (draw_mirror_options, "add clients that keep a mirror"),
+    "quorums": (draw_quorum_options, "add clients with random levels, r and w"),
+    "groups": (draw_group_options, "run groups of transactions beside crashes"),
+}
+"""For each flag of the command line, the function that draws a seed's options, and the flag's help."""
+
+
 def with_quorum_clients(options: SimulationOptions) -> SimulationOptions:
     return replace(
         options,
@@ -290,6 +323,8 @@ def _draw_options_without_history(seed: int) -> SimulationOptions:
         move_bytes_per_s=options.move_bytes_per_s * 40,  # Each transaction record is one more row to move.
         race_clients=random.choice((0, 1, 2)),
         snapshot_listings=random.choice((0.0, 0.1, 0.3)),
+        group_clients=seed % 2,
+        coordinator_crashes=0.1 if options.kills_rate else 0.0,
     )
 
 

@@ -17,7 +17,7 @@ from kvstore.cluster.transactions import priority_lock
 from tests.simulation.checks import check_run
 from tests.simulation.history import Violation
 from tests.simulation.loop import SimulationLoop
-from tests.simulation.options import SimulationOptions, draw_options
+from tests.simulation.options import MODES, SimulationOptions, draw_options
 from tests.simulation.trace import Trace
 from tests.simulation.world import Script, SimulatedWorld
 
@@ -147,8 +147,7 @@ async def _no_http_peers(*_: object, **__: object) -> list[Any]:
 
 def _reproduction_hint(seed: int, options: SimulationOptions, trace: Trace) -> str:
     """Return the seed's options, the command that replays it, and the hash of its trace."""
-    mode = " --liveness" if options.liveness_shape else " --mirrors" if options.mirror_clients else ""
-    if not mode and options.quorum_clients and not draw_options(seed).quorum_clients:
-        mode = " --quorums"
+    flags = (f" --{name}" for name, (draw, _) in MODES.items() if draw(seed) == options != draw_options(seed))
+    mode = " --liveness" if options.liveness_shape else next(flags, "")
     replay = f"to replay with all events: python -m tests.simulation {seed}{mode}"
     return f"seed {seed}: {options.describe()}\n{replay}\ntrace {trace.digest}"

@@ -16,12 +16,18 @@ ACCOUNTS = (b"account0", b"account1", b"account2")
 LOGS = (b"log0", b"log1")
 OVERDRAFT = 20
 SNAPSHOT = [(key, AtomicOperation(GetAction())) for key in (*ACCOUNTS, *LOGS)]
+PAIRS = [(b"pair%d/a" % number, b"pair%d/b" % number) for number in range(8)]
+"""The logs of group_clients.py."""
 TIME = b""
 Span = tuple[object, bytes, float, float]
 """An interval on a scale: (owner, scale, start, end).
 
 The scale is TIME or a key. On a key's scale, the write of version v is at 2v, and its readers are at 2v+1.
 """
+
+
+def reads_of(keys: Sequence[bytes]) -> list[tuple[bytes, AtomicOperation]]:
+    return [(key, AtomicOperation(GetAction())) for key in keys]
 
 
 @dataclass(eq=False)
@@ -66,6 +72,8 @@ class TransactionHistory:
         for call in applied:
             if call.atomic_operations == SNAPSHOT:
                 self._check_snapshot(call)
+            elif tuple(key for key, _ in call.atomic_operations) in PAIRS:
+                self._check_pair(call)
         for backup in self.backups:
             self._check_backup(backup)
         if applied:
@@ -98,20 +106,13 @@ class TransactionHistory:
 
     def _check_snapshot(self, snapshot: TransactionCall) -> None:
         """Check that each log line appears once, at its reported offset, and that the balances match the logs."""
-        values = [result.returned_value.value if result.returned_value else b"" for result in snapshot.result.results]
-        observed = dict(zip((*ACCOUNTS, *LOGS), values, strict=True))
+        observed = dict(zip((*ACCOUNTS, *LOGS), _values_of(snapshot), strict=True))
         expected = dict.fromkeys(ACCOUNTS, 0)
         for call in self.calls:
             log, last = call.atomic_operations[-1]
             if not isinstance(last.action, AppendAction):
                 continue
-            line = last.action.value
-            is_applied = isinstance(call.result, TxnApplied)
-            times = observed[log].count(line)
-            if not (is_applied and call.end < snapshot.start) <= times <= (is_applied or call.is_in_doubt):
-                raise Violation(f"A transaction was applied {times} times by {snapshot.start:.4f}: {call}")
-            if times and is_applied and not observed[log][: call.result.results[-1].size].endswith(line):
-                raise Violation(f"An appended line is not at the offset that its response reported: {call}")
+            times = _times_applied(call, -1, observed[log], snapshot)
             for key, atomic in call.atomic_operations:
                 if isinstance(atomic.action, AddAction):
                     expected[key] += times * int(atomic.action.by)
@@ -119,6 +120,32 @@ class TransactionHistory:
             expected.values()
         ) < -OVERDRAFT:
             raise Violation(f"The balances at {snapshot.start:.4f} are {balances}, but the logs imply {expected}")
+
+    def _check_pair(self, read: TransactionCall) -> None:
+        """Check that the logs of a pair are equal, and have the lines of exactly the applied transactions."""
+        first, second = _values_of(read)
+        if first != second:
+            raise Violation(f"A transaction was applied to only one log of a pair: {read}")
+        for call in self.calls:
+            log, atomic = call.atomic_operations[0]
+            if log == read.atomic_operations[0][0] and atomic.writes:
+                _times_applied(call, 0, first, read)
+
+
+def _values_of(read: TransactionCall) -> list[bytes]:
+    return [result.returned_value.value if result.returned_value else b"" for result in read.result.results]
+
+
+def _times_applied(call: TransactionCall, index: int, log: bytes, read: TransactionCall) -> int:
+    """Count the line that one operation of a call appends. Raise Violation unless its outcome explains the count."""
+    line = call.atomic_operations[index][1].action.value
+    is_applied = isinstance(call.result, TxnApplied)
+    times = log.count(line)
+    if not (is_applied and call.end < read.start) <= times <= (is_applied or call.is_in_doubt):
+        raise Violation(f"A transaction was applied {times} times by {read.start:.4f}: {call}")
+    if times and is_applied and not log[: call.result.results[index].size].endswith(line):
+        raise Violation(f"An appended line is not at the offset that its response reported: {call}")
+    return times
 
 
 def _spans_of_calls(calls: Sequence[TransactionCall]) -> Iterator[Span]:

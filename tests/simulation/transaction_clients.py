@@ -139,7 +139,7 @@ class TransactionClient(SimulatedClient):
         await self._execute_and_record(host, [(operation, atomic)])
         return operation
 
-    async def mixed_transaction(self, process: str) -> None:
+    async def mixed_transaction(self, process: str, host: int | None = None) -> None:
         """Read or compare some keys and write others, which causes write skew unless transactions are isolated."""
         random = self.random
         parts = []
@@ -155,7 +155,7 @@ class TransactionClient(SimulatedClient):
             else:
                 value = None if random.random() < 0.1 else self._new_value()
                 parts.append(self._begin_set(f"{process}/{key}", key, value, condition=condition, expected=known))
-        await self._execute_and_record(self.node(), parts)
+        await self._execute_and_record(self.node() if host is None else host, parts)
 
     def _begin_set(
         self, process: str, key: str, value: str | None, **write_options: Any

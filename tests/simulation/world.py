@@ -39,6 +39,7 @@ from tests.simulation.checks import LockChecker, VoteChecker
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.epoch_history import EpochHistory
 from tests.simulation.fault_injector import FaultInjector
+from tests.simulation.group_clients import GroupClient
 from tests.simulation.history import OperationHistory, Violation
 from tests.simulation.history_clients import HistoryClient
 from tests.simulation.liveness.scenario import RUN_S_MAX, LivenessScenario
@@ -283,6 +284,7 @@ class SimulatedWorld:
                 QuorumClient(self, f"q{number}", self._random.getrandbits(64))
                 for number in range(options.quorum_clients)
             ),
+            *(GroupClient(self, f"g{number}", self._random.getrandbits(64)) for number in range(options.group_clients)),
         ]
         await self._run_all([*(client.run() for client in clients), *self.injector.fault_loops(), self._heal_later()])
         healed_s = self.loop.time()
@@ -445,6 +447,8 @@ class SimulatedWorld:
             result = await TransactionClient(self, "last", 0).snapshot("last", FINAL_READ_TIMEOUT_S)
             if not isinstance(result, TxnApplied):
                 raise Violation(f"Cannot read the accounts after the cluster has converged: {result}")
+        if self.options.group_clients:
+            await GroupClient(self, "last", 0).read_all_pairs(FINAL_READ_TIMEOUT_S)
         if self.changes:
             await OutboxClient(self, "last", 0).read_everything(FINAL_READ_TIMEOUT_S)
         if self.options.history_clients:
