@@ -23,6 +23,7 @@ from kvstore.cluster.model.locks.outcomes import LockBusy, LockGranted, LockNotH
 from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.cluster.model.locks.state import GrantId, LockGrant, LockRequest, LockState
 from kvstore.cluster.protocol.messages.locks import LockAcquire, LockStep, LockStepOutcome, WaiterEntry
+from kvstore.cluster.runtime.tasks import set_result_once
 
 CHANGE_TIMEOUT_S = 5.0
 """The timeout for a write to a lock's stored state when no client sets a deadline, such as when a lease expires."""
@@ -82,7 +83,9 @@ class ManagedLock:
         self._needs_recheck = True
         """True if the lock's stored state must be read again, even if the lock was held when it was last read."""
         self._observed_s = self._clock.monotonic_s()
-        self._wake = asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._wake: asyncio.Future[None] = self._loop.create_future()
+        """Is done once something has happened that the lock's task must look at. It costs less than an Event."""
         self._task: asyncio.Task[None] | None = None
         self.is_idle = True
 
@@ -97,7 +100,7 @@ class ManagedLock:
     def request_recheck(self) -> None:
         """Read the lock's stored state again soon, because another node saw that the lock can take another holder."""
         self._needs_recheck = True
-        self._wake.set()
+        set_result_once(self._wake, None)
 
     def submit(self, step: Step) -> None:
         """Queue an acquire, a release or a lease expiry, to run after those that were queued earlier for this lock."""
@@ -188,14 +191,14 @@ class ManagedLock:
 
     def _ensure_running(self) -> None:
         self.is_idle = False
-        self._wake.set()
+        set_result_once(self._wake, None)
         self._task = self._tasks.keep_running(self._task, self._run, "manage a lock")
 
     async def _run(self) -> None:
         while True:
             await self._run_until_idle()
-            self._wake.clear()
-            await self._wake.wait()
+            self._wake = self._loop.create_future()
+            await self._wake
 
     async def _run_until_idle(self) -> None:
         try:
@@ -204,7 +207,7 @@ class ManagedLock:
                 if self._steps:
                     await self._steps.popleft()()
                     continue
-                self._wake.clear()
+                self._wake = self._loop.create_future()
                 if not self._may_be_available() or not await self._grant_next():
                     await self._wait_for_work()
         finally:
@@ -267,7 +270,7 @@ class ManagedLock:
             longest_s = min(longest_s, RETRY_DELAY_S)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(longest_s, SLEEP_S_MIN)):
-                await self._wake.wait()
+                await self._wake
 
     def _offer(self, waiting: WaiterEntry, grant: LockGrant) -> None:
         self.queue.remove(waiting.node_id, waiting.number)
@@ -276,7 +279,7 @@ class ManagedLock:
     def _on_state_observed(self) -> None:
         self._observed_s = self._clock.monotonic_s()
         self._manager.schedule_expiry(self._lock.key)
-        self._wake.set()
+        set_result_once(self._wake, None)
 
     def _busy(self, request: LockRequest) -> LockBusy:
         state = self._lock.state

@@ -46,6 +46,7 @@ RETRY_AFTER_S = 1.0
 """The retry delay suggested to a client whose update of a key kept conflicting with others until it timed out."""
 
 ProposalOutcome = ChangeOutcome | ComputeResult
+NotApplied = ReplicasUnavailable | NodeOverloaded
 
 
 class ReplicatedRegisters:
@@ -107,18 +108,22 @@ class ReplicatedRegister:
         Raises NotChanged if the change was certainly not applied (ReplicasUnavailable or NodeOverloaded), and
         MayBeChanged if the outcome is unknown.
         """
-        result = await self._change(function, self._context.clock.monotonic_s() + timeout_s)
+        registers = self._registers
+        deadline_s = self._context.clock.monotonic_s() + timeout_s
+        outcome = await self._compute(function, deadline_s) if registers.is_primary_of_key(self.key) else None
+        if isinstance(outcome, ComputeResult):
+            result = RegisterResult(outcome.record.value if outcome.record is not None else None, outcome.is_new)
+        elif outcome is None or (
+            isinstance(outcome, NotApplied) and registers.services.is_replaced_as_primary(self.key)
+        ):
+            result = await self._read_and_write(function, deadline_s)
+        else:
+            raise _register_error(outcome)
         if self._is_lock:
-            self._registers.publisher.publish(self.key, result.value)
+            registers.publisher.publish(self.key, result.value)
         return result
 
-    async def _change(self, function: RegisterFunction, deadline_s: float) -> RegisterResult:
-        if self._registers.is_primary_of_key(self.key):
-            try:
-                return await self._compute(function, deadline_s)
-            except NotChanged:
-                if not self._registers.services.is_replaced_as_primary(self.key):
-                    raise
+    async def _read_and_write(self, function: RegisterFunction, deadline_s: float) -> RegisterResult:
         while (left_s := deadline_s - self._context.clock.monotonic_s()) > 0:
             try:
                 record = await self._registers.keys.read(self.key, left_s)
@@ -156,7 +161,7 @@ class ReplicatedRegister:
             return vote.expiry_ms(value)
         return 0
 
-    async def _compute(self, function: RegisterFunction, deadline_s: float) -> RegisterResult:
+    def _compute(self, function: RegisterFunction, deadline_s: float) -> asyncio.Future[ProposalOutcome]:
         witness = self._witness
         if witness is not None:
             function, witness = _reporting_both_values(function, witness)
@@ -167,9 +172,7 @@ class ReplicatedRegister:
         batch = batch_of_one(self.key, compute, self._registers.majority, deadline_s, partial(set_result_once, future))
         batch.witness = witness
         self._registers.primary.submit(batch)  # A function cannot be forwarded, so this node proposes the change.
-        if isinstance(outcome := await future, ComputeResult):
-            return RegisterResult(outcome.record.value if outcome.record is not None else None, outcome.is_new)
-        raise _register_error(outcome)
+        return future
 
 
 def _reporting_both_values(function: RegisterFunction, witness: Witness) -> tuple[RegisterFunction, Witness]:
@@ -189,7 +192,7 @@ def _reporting_both_values(function: RegisterFunction, witness: Witness) -> tupl
 
 
 def _register_error(outcome: ProposalOutcome) -> NotChanged | MayBeChanged:
-    return NotChanged(outcome) if isinstance(outcome, ReplicasUnavailable | NodeOverloaded) else MayBeChanged(outcome)
+    return NotChanged(outcome) if isinstance(outcome, NotApplied) else MayBeChanged(outcome)
 
 
 def change_failure_of(failure: RegisterError) -> ReplicasUnavailable | NodeOverloaded | Unknown:

@@ -24,8 +24,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sized
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sized
 from functools import partial
 
 from kvstore.api.headers.rate_limits import RENEWAL
@@ -276,8 +275,7 @@ class LockWaiters:
         """True once the node is shutting down and accepts no new waiters."""
         self.count = 0
 
-    @contextmanager
-    def waiting(self) -> Iterator[None]:
+    def __enter__(self) -> None:
         """Count the request as a lock waiter inside the `with` block.
 
         Raises a 503 error if the node is stopping or already has too many waiters.
@@ -295,10 +293,9 @@ class LockWaiters:
             )
         self._parked.require_room()
         self._add(1)
-        try:
-            yield
-        finally:
-            self._add(-1)
+
+    def __exit__(self, *_: object) -> None:
+        self._add(-1)
 
     def _add(self, change: int) -> None:
         self.count += change

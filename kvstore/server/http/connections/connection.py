@@ -110,6 +110,8 @@ class ServerConnection(HalfCloseHandler):
         """The request on this connection that is waiting for a lock or watching keys. It is notified if the connection
         closes.
         """
+        self.has_tcp_keepalive = False
+        """True once a request has waited on this connection. Setting the socket options costs many system calls."""
         self.client_info = ClientInfo(connection=self)
         self.has_received_data = False
         self.is_python_client = False
@@ -421,7 +423,9 @@ class ClientTracker:
     def __enter__(self) -> WaitingClient:
         if self._waits:
             self._connection.waiting_client = self._client
-            enable_tcp_keepalive(self._connection.transport)
+            if not self._connection.has_tcp_keepalive:
+                self._connection.has_tcp_keepalive = True
+                enable_tcp_keepalive(self._connection.transport)
             self._connection.close_if_not_reading()
         return self._client
 

@@ -168,7 +168,8 @@ def parse_proposal(body: bytes) -> tuple[Proposal, int]:
 
 def new_token(headers: Headers) -> str:
     """Return the token for a new lease: the client's KV-New-Token header, or a random token. Raises BadRequest."""
-    tokens = headers.getall(KV_NEW_TOKEN, None) or [secrets.token_hex(TOKEN_BYTES)]
+    if (tokens := headers.getall(KV_NEW_TOKEN, None)) is None:
+        return secrets.token_hex(TOKEN_BYTES)
     if len(tokens) != 1 or not _NEW_TOKEN.fullmatch(tokens[0]):
         raise validation.invalid_parameter(
             KV_NEW_TOKEN, "send exactly one lock token of 32 to 256 random lowercase hexadecimal digits"
@@ -178,7 +179,8 @@ def new_token(headers: Headers) -> str:
 
 def waited_s(headers: Headers) -> float:
     """Return how long the client has waited for the lock in earlier requests. Raises BadRequest."""
-    values = headers.getall(KV_WAITED, ["0s"])
+    if (values := headers.getall(KV_WAITED, None)) is None:
+        return 0.0
     if len(values) != 1:
         raise validation.invalid_parameter(KV_WAITED, "send this header only once")
     return duration_ms(KV_WAITED, values[0]) / 1000

@@ -178,7 +178,7 @@ class LeaseHandlers:
             return await acquire(client)
         now_s = asyncio.get_running_loop().time
         waited_s = lock_bodies.waited_s(context.request.headers)
-        with context.service.overload.waiters.waiting():
+        with context.service.overload.waiters:
             started_s = now_s()
             try:
                 return await acquire(client, waited_s)

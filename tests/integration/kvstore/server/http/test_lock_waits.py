@@ -293,6 +293,25 @@ async def test_connection_of_a_waiter_uses_tcp_keepalive(node: HttpNode) -> None
     writer.close()
 
 
+@pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="this platform does not have TCP_KEEPIDLE")
+async def test_tcp_keepalive_is_set_up_once_for_each_connection(node: HttpNode) -> None:
+    held = (await acquire(node)).json
+    reader, writer = await join_queue(node, "w2")
+    connections = [cast(ServerConnection, candidate) for candidate in node.server._listener.connections]
+    transport = next(candidate.transport for candidate in connections if candidate.waiting_client is not None)
+    assert transport is not None
+    await release(node, held["token"])
+    assert (await read_json_response(reader))[0] == 201
+    peer = transport.get_extra_info("socket")
+    peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 77)
+
+    writer.write(acquire_request("w3"))
+    await node.wait_for_lock_waiters("l", 1)
+    assert peer.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    assert peer.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 77
+    writer.close()
+
+
 async def test_free_lock_is_granted_even_if_that_takes_longer_than_the_wait(node: HttpNode) -> None:
     node.pause_commits()
     acquiring = asyncio.create_task(node.request("POST", "/v1/locks/l?timeout=30s", json={"owner": "a", "wait": "1ms"}))
