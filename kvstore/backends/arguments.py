@@ -342,13 +342,19 @@ def _is_ascii(key: object) -> bool:
     return type(key) is str and key.isascii()
 
 
-def normalize_batch_operation(operation: object) -> BatchStep | BadRequest:
-    """Normalize one operation of a batch. Return a BadRequest instead of raising it, so that the others still run."""
-    # Bulk loads and queues consist of operations without options, which need only these checks.
+def normalize_plain_write(operation: object) -> Put | Delete | None:
+    """Normalize a put or a delete without options, which needs few checks. Return None for any other operation."""
     if type(operation) is Put and _is_ascii(operation.key) and operation == Put(operation.key, operation.value):
         return operation if type(operation.value) is bytes else Put(operation.key, to_bytes(operation.value))
     if type(operation) is Delete and _is_ascii(operation.key) and operation == Delete(operation.key):
         return operation
+    return None
+
+
+def normalize_batch_operation(operation: object) -> BatchStep | BadRequest:
+    """Normalize one operation of a batch. Return a BadRequest instead of raising it, so that the others still run."""
+    if (plain := normalize_plain_write(operation)) is not None:
+        return plain
     if not isinstance(operation, BatchStep):
         raise TypeError(
             f"A batch operation must be a Put, Get, Delete, Incr or Append, not {type(operation).__name__}. "

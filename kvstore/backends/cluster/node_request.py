@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct
 
 from kvstore.api.headers.rate_limits import RENEWAL
-from kvstore.api.paths import ELECTIONS, LOCKS, REGISTRATION
+from kvstore.api.paths import ELECTIONS, GENERATED_KEY_PREFIX, LOCKS, REGISTRATION
 from kvstore.backends.cluster.transport.messages import READ_METHODS, NodeResponse
 from kvstore.errors import KvstoreError
+
+UNDRAWN_KEY = GENERATED_KEY_PREFIX
+"""Stands for a random idempotency key until an attempt needs one. Most writes get a request id instead."""
+
+
+def random_idempotency_key() -> str:
+    return GENERATED_KEY_PREFIX + os.urandom(16).hex()
 
 
 class Request(Struct, frozen=True):

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from kvstore.backends.arguments import (
     JSON_CONTENT_TYPE,
     normalize_operation,
+    normalize_plain_write,
     optional,
     to_bytes,
     to_fence,
@@ -430,7 +431,7 @@ class AsyncKeys(AsyncAtomicOperations):
         idempotency_key: str | None,
         timeout: Duration | None,
     ) -> Written:
-        normalized = normalize_operation(operation)
+        normalized = normalize_plain_write(operation) or normalize_operation(operation)
         needs_strong = normalized.if_match is not UNSET or (isinstance(normalized, Put) and normalized.keep_ttl)
         options = self._call_options(consistency or ("strong" if needs_strong else None), timeout, idempotency_key, w=w)
         store = await self._open_store()

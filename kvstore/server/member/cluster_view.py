@@ -26,6 +26,8 @@ from kvstore.storage.ballot import unix_ms_of
 
 OUTAGE_SHOWS_S = 2.5 * HEARTBEAT_INTERVAL_S
 """A peer that was already unreachable when a request began has missed a heartbeat after this long."""
+BUSY_KEYS = 6
+"""A primary that writes this many keys at once asks its clients to spread. Fewer writes would rarely form groups."""
 PEER_WAIT_S = 1.5
 """How long a node waits for its peers after a start or a recovery, before it reports that it is ready without them.
 
@@ -248,6 +250,10 @@ class ClusterView:
         topology = self.topology
         node_id = self._cluster.peer_health.primary_of(topology.replica_ids[partition])
         return topology.by_node_id[self.preference_list(partition)[0] if node_id is None else node_id].name
+
+    def is_busy_primary(self) -> bool:
+        """Return True if clients should send their writes through the other replicas too."""
+        return len(self._cluster.primary.queues) >= BUSY_KEYS and self._cluster.order_switch.is_shared
 
     def preference_list(self, partition: int) -> tuple[int, ...]:
         """Return the ids of a partition's replicas, in the order in which they become its primary."""

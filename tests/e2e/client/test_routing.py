@@ -83,13 +83,13 @@ async def test_routed_writes_reach_their_primaries_without_forwarding(
             assert written.receipt is not None
             coordinators[written.receipt.coordinator] += 1
         routed = forwarded_writes(cluster) - before
-    async with kvstore.connect(cluster.endpoints, routing=False) as client:
+    async with kvstore.connect(cluster.endpoints[::-1], routing=False) as client:
         before = forwarded_writes(cluster)
         for number in range(WRITES):
             await client.put(f"routed/{number}", "v")
         unrouted = forwarded_writes(cluster) - before
 
-    assert set(coordinators) == set(cluster.names)
+    assert set(coordinators) == ({"n1"} if size == "cluster3" else set(cluster.names))
     assert routed == 0
     assert unrouted > WRITES / 2
 
@@ -135,6 +135,15 @@ async def test_batch_of_writes_goes_to_the_primary_of_its_first_key(cluster3: Cl
         for key in (f"batch/{number}" for number in range(12)):
             written, _ = await client.batch([kvstore.Put(key, "a"), kvstore.Delete("batch/other")])
             assert written.receipt.coordinator == _replica_names(cluster3, key)[0]
+
+
+async def test_concurrent_puts_are_spread_over_the_replicas(cluster3: ClusterHarness) -> None:
+    async with routed_client(cluster3.endpoints) as client:
+        coordinators = set()
+        for _ in range(3):
+            written = await asyncio.gather(*(client.put(f"spread/{number}", "v") for number in range(WRITES)))
+            coordinators |= {each.receipt.coordinator for each in written}
+    assert coordinators == set(cluster3.names)
 
 
 def _replica_names(cluster: ClusterHarness, key: str) -> list[str]:
@@ -214,21 +223,21 @@ async def test_paused_primary_delays_only_the_requests_that_reached_it(
     async with routed_client(cluster3.endpoints, timeout=3.0) as client:
         table = table_of(cluster3)
         keys = [f"pause/{number}" for number in range(40)]
-        keys_of_n2 = [key for key in keys if table.endpoint_for(Destination(key.encode(), True)) == cluster3.url("n2")]
-        cluster3.pause("n2")
+        keys_of_n1 = [key for key in keys if table.endpoint_for(Destination(key.encode(), True)) == cluster3.url("n1")]
+        cluster3.pause("n1")
         try:
             with suppress(kvstore.OutcomeUnknown):  # succeeds if a liveness probe notices the pause first
-                await client.put(keys_of_n2[0], "unknown")
-            for name in ("n1", "n3"):
+                await client.put(keys_of_n1[0], "unknown")
+            for name in ("n2", "n3"):
                 await asyncio.to_thread(
-                    wait_until, lambda name=name: clients[name].states()["n2"] != "alive", "the pause to be seen"
+                    wait_until, lambda name=name: clients[name].states()["n1"] != "alive", "the pause to be seen"
                 )
-            for key in keys_of_n2[1:]:
+            for key in keys_of_n1[1:]:
                 written = await client.put(key, "v")
                 assert written.receipt is not None
-                assert written.receipt.coordinator != "n2"
+                assert written.receipt.coordinator != "n1"
         finally:
-            cluster3.resume("n2")
+            cluster3.resume("n1")
         await asyncio.to_thread(wait_all_alive, clients)
 
 
@@ -239,8 +248,8 @@ async def test_misrouted_request_is_forwarded_and_succeeds(
     """The router is patched to send every request to a node that is not the primary."""
     first = Router.first_endpoint
 
-    def wrong_endpoint(router: Router, route: Destination | None, is_weak: bool) -> str | None:
-        correct = first(router, route, is_weak)
+    def wrong_endpoint(router: Router, route: Destination | None, *options: bool) -> str | None:
+        correct = first(router, route, *options)
         return None if correct is None else next(url for url in cluster3.endpoints if url != correct)
 
     async with routed_client(cluster3.endpoints) as client:

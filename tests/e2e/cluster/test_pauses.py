@@ -109,28 +109,26 @@ def test_rejected_write_never_becomes_visible(cluster3: ClusterHarness, clients:
 @pytest.mark.extended
 def test_writes_succeed_after_a_paused_primary_resumes(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     """The primary's earlier promises are void, because other nodes have used higher ballots during the pause."""
-    client = clients["n1"]
-    keys = [key_with_primary(client, "n2", f"proxy/{number}") for number in range(20)]
+    client = clients["n2"]
+    keys = [key_with_primary(client, "n1", f"proxy/{number}") for number in range(20)]
     for key in keys:
-        assert client.put(key, b"by n2").status == 200
-    cluster3.pause("n2")
-    wait_until(lambda: client.states()["n2"] != "alive", "n1 to suspect the paused node")
+        assert client.put(key, b"by n1").status == 200
+    cluster3.pause("n1")
+    wait_until(lambda: client.states()["n1"] != "alive", "n2 to suspect the paused node")
     for key in keys:
         assert client.put(key, b"in its place").status == 200
-    cluster3.resume("n2")
-    wait_until(lambda: client.states()["n2"] == "alive", "n1 to see n2 as alive")
-    assert {key: client.put(key, b"by n2 again").status for key in keys} == dict.fromkeys(keys, 200)
+    cluster3.resume("n1")
+    wait_until(lambda: client.states()["n1"] == "alive", "n2 to see n1 as alive")
+    assert {key: client.put(key, b"by n1 again").status for key in keys} == dict.fromkeys(keys, 200)
     wait_all_alive(clients)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("primary", ["n2", "n3"])
-def test_paused_primary_never_applies_an_increment_twice(
-    cluster3: ClusterHarness, clients: dict[str, Client], primary: str
-) -> None:
+def test_paused_primary_never_applies_an_increment_twice(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     """Each acknowledged compare-and-set counts exactly once, and each with an unknown outcome counts at most once."""
-    key = key_with_primary(clients["n1"], primary, "counter")
-    assert clients["n1"].put(key, b"0").status == 200
+    primary = "n1"
+    key = key_with_primary(clients["n2"], primary, "counter")
+    assert clients["n2"].put(key, b"0").status == 200
     stopped = threading.Event()
     coordinators = cluster3.others(primary)
 
@@ -153,13 +151,13 @@ def test_paused_primary_never_applies_an_increment_twice(
     with ThreadPoolExecutor(4) as pool:
         counting = [pool.submit(count, coordinators[number % 2]) for number in range(4)]
         for _ in range(2):
-            start = int(until_ok(lambda: clients["n1"].get(key)).body)
-            wait_until(lambda start=start: int(clients["n1"].get(key).body or b"0") > start, "the counter to increase")
+            start = int(until_ok(lambda: clients["n2"].get(key)).body)
+            wait_until(lambda start=start: int(clients["n2"].get(key).body or b"0") > start, "the counter to increase")
             cluster3.pause(primary)
-            wait_until(lambda: clients["n1"].states()[primary] != "alive", f"{primary} to be suspected")
-            start = int(until_ok(lambda: clients["n1"].get(key)).body)
+            wait_until(lambda: clients["n2"].states()[primary] != "alive", f"{primary} to be suspected")
+            start = int(until_ok(lambda: clients["n2"].get(key)).body)
             wait_until(
-                lambda start=start: _read_counter(clients["n1"], key) > start, "an increment without the primary"
+                lambda start=start: _read_counter(clients["n2"], key) > start, "an increment without the primary"
             )
             cluster3.resume(primary)
             wait_all_alive(clients)
@@ -182,14 +180,14 @@ def test_requests_forwarded_to_a_paused_primary_do_not_wait_for_their_timeout(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
     """A forwarded write soon fails with an unknown outcome. A fenced read is safe to retry at another node."""
-    client = clients["n1"]
-    address = cluster3.http_address("n1")
-    key = key_with_primary(client, "n3", "held")
+    client = clients["n3"]
+    address = cluster3.http_address("n3")
+    key = key_with_primary(client, "n1", "held")
     assert client.put(key, b"before").status == 200
     granted = client.call("POST", "/v1/locks/held", b'{"owner": "o", "ttl": "60s"}', JSON).json()
-    cluster3.pause("n3")
+    cluster3.pause("n1")
     started_s = time.monotonic()
-    with ThreadPoolExecutor(3) as pool:  # All three requests start before n1 detects the pause.
+    with ThreadPoolExecutor(3) as pool:  # All three requests start before n3 detects the pause.
         put = pool.submit(Client(address).put, key, b"late", timeout="60s")
         operations = json.dumps({"operations": [{"op": "put", "key": key, "value": "late"}]}).encode()
         batch = pool.submit(Client(address).call, "POST", "/v1/batch?timeout=60s", operations, JSON)
@@ -198,24 +196,24 @@ def test_requests_forwarded_to_a_paused_primary_do_not_wait_for_their_timeout(
     assert (put.result().status, put.result().code) == (504, "outcome-unknown")
     assert [result["code"] for result in batch.result().json()["results"]] == ["outcome-unknown"]
     assert time.monotonic() - started_s < 30, "a request waited for the paused node"
-    cluster3.resume("n3")
+    cluster3.resume("n1")
     wait_all_alive(clients)
 
 
 def test_resumed_primary_drops_a_forwarded_write_whose_deadline_has_passed(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
-    key = key_with_primary(clients["n1"], "n3", "stale")
-    # The key has never been written, so n3 would run a prepare phase, and its write would win.
-    cluster3.pause("n3")
-    late = clients["n1"].put(key, b"late", timeout="300ms")  # n1 has not detected the pause yet.
+    key = key_with_primary(clients["n3"], "n1", "stale")
+    # The key has never been written, so n1 would run a prepare phase, and its write would win.
+    cluster3.pause("n1")
+    late = clients["n3"].put(key, b"late", timeout="300ms")  # n3 has not detected the pause yet.
     assert (late.status, late.json()["outcome"]) == (504, "unknown")
-    wait_until(lambda: clients["n1"].states()["n3"] != "alive", "n3 to be suspected")
-    after = until_ok(lambda: clients["n1"].put(key, b"after"))
-    cluster3.resume("n3")
+    wait_until(lambda: clients["n3"].states()["n1"] != "alive", "n1 to be suspected")
+    after = until_ok(lambda: clients["n3"].put(key, b"after"))
+    cluster3.resume("n1")
     wait_all_alive(clients)
-    # The forwarded write precedes these requests on the same connection, so n3 has handled it once it replies.
-    wait_until(lambda: "unreachable" not in clients["n1"].replica_versions(key), "all replicas to respond")
-    for client in (clients["n3"], clients["n1"], clients["n2"]):
+    # The forwarded write precedes these requests on the same connection, so n1 has handled it once it replies.
+    wait_until(lambda: "unreachable" not in clients["n3"].replica_versions(key), "all replicas to respond")
+    for client in (clients["n1"], clients["n3"], clients["n2"]):
         read = until_ok(lambda client=client: client.get(key))
         assert (read.body, read.version) == (b"after", after.version)

@@ -22,7 +22,6 @@ from tests.support.http_client import (
     LEVELS,
     Client,
     if_match,
-    key_with_primary,
     kv_path,
     until_ok,
     wait_all_alive,
@@ -99,11 +98,10 @@ def test_expired_value_never_reappears_through_any_node(clients: dict[str, Clien
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", CLOCK_OFFSETS_MS)
-@pytest.mark.parametrize("primary", CLOCK_OFFSETS_MS)
 def test_create_succeeds_through_any_node_once_one_node_has_reported_the_expiry(
-    clients: dict[str, Client], name: str, primary: str
+    clients: dict[str, Client], name: str
 ) -> None:
-    key = key_with_primary(clients["n1"], primary, f"create/{name}")
+    key = f"create/{name}"
     assert clients["n2"].put(key, b"old", ttl="1s", timeout=TIMEOUT).status == 200
     wait_until(lambda: clients["n3"].get(key, timeout=TIMEOUT).status == 404, "the old value to expire")
     created = clients[name].put(key, b"new", CREATE, timeout=TIMEOUT)

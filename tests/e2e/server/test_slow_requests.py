@@ -87,14 +87,14 @@ def paused(cluster: ProxiedCluster, name: str) -> Iterator[None]:
         cluster.resume(name)
 
 
-def slow_request_logs(cluster: ClusterHarness, containing: str = "") -> list[dict[str, Any]]:
-    lines = cluster.log("n1").split("\n")[:-1]
+def slow_request_logs(cluster: ClusterHarness, containing: str = "", node: str = "n1") -> list[dict[str, Any]]:
+    lines = cluster.log(node).split("\n")[:-1]
     return [json.loads(line) for line in lines if '"slow request"' in line and containing in line]
 
 
 @pytest.mark.parametrize(
     ("fault", "node", "cause"),
-    [(stalled_disk, "n3", "disk"), (slow_network, "n3", "network"), (paused, "n2", "stall"), (paused, "n1", "door")],
+    [(stalled_disk, "n3", "disk"), (slow_network, "n3", "network"), (paused, "n1", "stall"), (paused, "n2", "door")],
 )
 @pytest.mark.alone
 def test_slow_request_log_names_the_cause_and_the_node(
@@ -105,30 +105,30 @@ def test_slow_request_log_names_the_cause_and_the_node(
     cause: str,
 ) -> None:
     wait_all_alive(clients)
-    key = key_with_primary(clients["n1"], "n2", uuid4().hex)
-    logged_as = clients["n1"].call("GET", f"/v1/cluster/partitions?key={key}").json()["logged_as"]
+    key = key_with_primary(clients["n2"], "n1", uuid4().hex)
+    logged_as = clients["n2"].call("GET", f"/v1/cluster/partitions?key={key}").json()["logged_as"]
     with ThreadPoolExecutor() as pool, fault(cluster3, node):
-        pool.submit(clients["n1"].put, key, b"a private value", w="all")
+        pool.submit(clients["n2"].put, key, b"a private value", w="all")
         time.sleep(FAULT_S)
-    wait_until(lambda: slow_request_logs(cluster3, logged_as), "a slow request log line")
-    assert [(line["cause"], line["at"]) for line in slow_request_logs(cluster3, logged_as)] == [(cause, node)]
-    assert key not in cluster3.log("n1")
-    assert "private" not in cluster3.log("n1")
+    wait_until(lambda: slow_request_logs(cluster3, logged_as, "n2"), "a slow request log line")
+    assert [(line["cause"], line["at"]) for line in slow_request_logs(cluster3, logged_as, "n2")] == [(cause, node)]
+    assert key not in cluster3.log("n2")
+    assert "private" not in cluster3.log("n2")
 
 
 @pytest.mark.alone
 def test_trace_command_writes_only_with_the_write_option(cluster3: ProxiedCluster, clients: Clients) -> None:
     wait_all_alive(clients)
-    cli = Cli(cluster3.endpoints[:1])
-    key = key_with_primary(clients["n1"], "n2", uuid4().hex)
+    cli = Cli([cluster3.url("n2")])
+    key = key_with_primary(clients["n2"], "n1", uuid4().hex)
     absent = cli("trace", key, KVSTORE_WRITE="no")
     assert absent.code == 0, absent.err
-    assert (absent.json()["status"], clients["n1"].get(key).status) == (404, 404)
+    assert (absent.json()["status"], clients["n2"].get(key).status) == (404, 404)
 
     table = cli("trace", key, "--write", "a private value", "-w", "all", "-o", "table").out.decode()
-    for row in ("n2 forward from n1", "n3 accept from n2", "commit to disk", "Where the time went"):
+    for row in ("n1 forward from n2", "n3 accept from n1", "commit to disk", "Where the time went"):
         assert row in table
-    assert clients["n1"].get(key).body == b"a private value"
+    assert clients["n2"].get(key).body == b"a private value"
 
     read = cli("trace", key, "--consistency", "weak")
     assert (read.code, b"private" in read.out) == (0, False)
@@ -156,22 +156,22 @@ def test_trace_of_a_multi_step_request_has_no_spans_of_other_requests(
     cluster3: ProxiedCluster, clients: Clients
 ) -> None:
     wait_all_alive(clients)
-    key = key_with_primary(clients["n1"], "n2", uuid4().hex)
+    key = key_with_primary(clients["n2"], "n1", uuid4().hex)
     stopped = threading.Event()
 
     def read_concurrently() -> None:
-        with closing(Client(cluster3.http_address("n1"))) as client:
+        with closing(Client(cluster3.http_address("n2"))) as client:
             while not stopped.is_set():
                 client.get("another", r="all")
 
     def trace_an_idempotent_write() -> None:
         headers = {"KV-Trace": "true", "Idempotency-Key": uuid4().hex}
-        trace = clients["n1"].call("PUT", f"/v1/kv/{key}", b"v", headers).json()["trace"]
+        trace = clients["n2"].call("PUT", f"/v1/kv/{key}", b"v", headers).json()["trace"]
         rows = [row["what"] for row in trace["span"]["spans"]]
-        assert "read from n1" not in rows
-        # One step writes the intent. Another stores the outcome, and is not forwarded if n1 is the record's primary.
-        assert "forward from n1" in rows
-        assert rows.count("forward from n1") >= 2 or "accept from n1" in rows
+        assert "read from n2" not in rows
+        # One step writes the intent. Another stores the outcome, and is not forwarded if n2 is the record's primary.
+        assert "forward from n2" in rows
+        assert rows.count("forward from n2") >= 2 or "accept from n2" in rows
 
     with ThreadPoolExecutor() as pool:
         pool.submit(read_concurrently)

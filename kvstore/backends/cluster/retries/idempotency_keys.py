@@ -10,6 +10,7 @@ from __future__ import annotations
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.idempotency import request_ids, secret_checksums
 from kvstore.api.paths import BATCH, LISTING, TXN
+from kvstore.backends.cluster.node_request import UNDRAWN_KEY, random_idempotency_key
 from kvstore.backends.cluster.pool.request_ids import IssuedRequestId
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy, rejects_idempotency_key
 from kvstore.errors import KvstoreError, OutcomeUnknown
@@ -62,11 +63,15 @@ class IdempotencyKeys:
         policy = self._policy
         if policy.key and self._may_have_id and not policy.may_be_applied:
             self._id = self._id or pool.ids.issue(endpoint)
-            policy.key = policy.key if self._id is None else self._id.key
+            if self._id is not None:
+                policy.key = self._id.key
+                return
         elif self._may_date_key:
             self._may_date_key = False  # All attempts must have the same key, because a proxy may repeat any of them.
             if policy.key and (now_ms := pool.ids.node_ms(endpoint)):
                 policy.key = self._key = request_ids.with_creation_time(policy.key, now_ms)
+        if policy.key == UNDRAWN_KEY and self._request.is_key_optional:
+            policy.key = self._key = random_idempotency_key()
         if policy.key and policy.is_tied_to_secret and self._request.is_key_optional and not policy.may_be_applied:
             policy.key = secret_checksums.with_checksum(policy.key, self._pinned_secret())
 

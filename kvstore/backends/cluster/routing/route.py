@@ -2,16 +2,18 @@
 
 - Strong puts and deletes, fenced reads, atomic operations, vote proposals and lock changes go to the primary, which
   proposes all changes of the key. Any other node would forward them, which costs the cluster about a sixth more work.
+- Under load, strong puts and deletes are spread over the replicas instead. One node is the primary of all keys with the
+  same replicas, and it spends less time on writes that reach it in groups than on HTTP requests.
 - Weak or eventual writes and all other reads go to any replica, because a node that is not a replica has no copy of the
   key.
 - A request that waits for a lock is not routed. The primary keeps the lock's queue, and a client that waits at another
   node keeps its position if the primary fails.
-- A batch of writes goes to the primary of its first key, so that all nodes share the work of coordinating a bulk load.
+- Batches of writes are spread likewise, by their first key, so that all nodes share the work of coordinating a load.
   A node forwards the operations of a batch together, so splitting the batch in the client would gain nothing.
 - Listings and other batches are not routed. A listing involves all nodes anyway.
 
 The destination is derived from the method, path, query and headers. The keys of a transaction or a batch are in its
-body, so the caller supplies one of them (Request.routing_key), and the request goes to that key's primary.
+body, so the caller supplies one of them (Request.routing_key), which decides where the request goes.
 """
 
 from __future__ import annotations
@@ -37,6 +39,8 @@ class Destination(Struct, frozen=True, gc=False):
     """An application's key, or the internal key under which a lock or a vote is stored."""
     to_primary: bool
     """True if the request should go to the key's primary, and False if any replica of the key will do."""
+    may_spread: bool = False
+    """True if the request should go to the key's first replica in the stored order while the primary is busy."""
 
 
 def route_of(
@@ -53,7 +57,9 @@ def route_of(
         is_read = method in _READS
         to_primary = "KV-Fence" in headers if is_read else query.get("consistency", "strong") == "strong"
         raw = path[len(KEYS) :]
-        return Destination(unquote_to_bytes(raw) if "%" in raw else raw.encode(), to_primary)
+        return Destination(
+            unquote_to_bytes(raw) if "%" in raw else raw.encode(), to_primary, to_primary and not is_read
+        )
     if path.startswith(ATOMIC_PATHS):
         return Destination(unquote_to_bytes(path.split("/", 3)[3]), query.get("consistency", "strong") == "strong")
     for prefix, internal_key in _INTERNAL_KEY_ROUTES:

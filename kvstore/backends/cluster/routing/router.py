@@ -26,6 +26,8 @@ from typing import TypeVar
 
 import msgspec
 
+from kvstore.api.headers.load import BUSY
+from kvstore.api.paths import BATCH
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.routing.nearest import NearestEndpoints
 from kvstore.backends.cluster.routing.round_trips import RoundTrips
@@ -56,6 +58,8 @@ REFRESH_TIMEOUT_S = 1.0
 """A node that does not return its cluster overview within this time is left out of the routing table."""
 REFRESH_JITTER = 0.25
 """Refresh delays vary randomly by this fraction, so that many clients do not all refresh at the same moment."""
+SPREAD_S = 1.0
+"""How long writes are spread over the replicas after a primary has reported that it is busy."""
 EXTRA_SAMPLES = 2
 """How many more times a refresh measures an endpoint whose round-trip time is in doubt."""
 
@@ -95,6 +99,7 @@ class Router:
         self._replica_offset = self._random.randrange(1 << 16)
         self._table: RoutingTable | None = None
         self._routed_requests = 0
+        self._spread_until_s = float("-inf")
         self._next_refresh_s = float("inf")
         self._pause_s = REFRESH_RETRY_S
         self._is_stale = False
@@ -105,7 +110,7 @@ class Router:
     def route_of(request: Request, may_wait: bool) -> Destination | None:
         """Return the destination of a request. Unless `may_wait` is set, a lock request does not join the queue."""
         if request.routing_key is not None:
-            return Destination(request.routing_key, to_primary=True)
+            return Destination(request.routing_key, to_primary=True, may_spread=request.path == BATCH)
         joins_queue = may_wait and request.wait_s > 0
         return route_of(request.method, request.path, request.query, request.headers, waits=joins_queue)
 
@@ -136,10 +141,11 @@ class Router:
             self._update_nearest(nearest.responding())
         self._mark_stale()
 
-    def first_endpoint(self, route: Destination | None, is_weak: bool = False) -> str | None:
+    def first_endpoint(self, route: Destination | None, is_weak: bool = False, is_busy: bool = False) -> str | None:
         """Return the endpoint to try first, or None if the choice makes no difference or there is no routing table yet.
 
-        `is_weak` is True for a weak or an eventual request. Also start a refresh of the table if one is due.
+        `is_weak` is True for a weak or an eventual request, and `is_busy` if the client has other calls in progress.
+        Also start a refresh of the table if one is due.
         """
         table = self._table
         nearest = self.nearest
@@ -162,7 +168,9 @@ class Router:
             return nearest.endpoint_for(route, is_weak)
         if is_weak and self._weak_endpoint is not None:
             return self._weak_endpoint
-        return None if table is None or route is None else table.endpoint_for(route)
+        if table is None or route is None:
+            return None
+        return table.endpoint_for(route, is_busy or now_s < self._spread_until_s)
 
     # -- results of requests ----------------------------------------------------------------------------------------
 
@@ -171,6 +179,8 @@ class Router:
         table = self._table
         if headers.get("Connection") == "close":  # The node is shutting down, or is not a member.
             self.note_failure(endpoint)
+        if BUSY in headers:
+            self._spread_until_s = self._now_s() + SPREAD_S
         signature = table.signatures.get(endpoint) if table is not None else None
         receipt = headers.get("KV-Receipt")
         if signature is None or receipt is None or signature in receipt + ",":

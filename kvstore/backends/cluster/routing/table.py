@@ -49,6 +49,8 @@ class RoutingOverview(msgspec.Struct, frozen=True):
     members: Annotated[tuple[RoutingMember, ...], msgspec.Meta(min_length=1, max_length=NODE_IDS_MAX)]
     placement: tuple[tuple[int, ...], ...] = ()
     """The node ids of the replicas of each partition. Empty if rendezvous hashing determines the placement."""
+    shared_orders: tuple[tuple[int, ...], ...] = ()
+    """The order of preference of each replica set. Empty while each partition uses its order in the placement."""
 
     def __post_init__(self) -> None:
         if len(self.placement) not in (0, self.partitions):
@@ -98,7 +100,9 @@ class RoutingTable:
         self.healthy_endpoints = {endpoint for name, endpoint in endpoints.items() if name in healthy}
         sick = {member.name for member in overview.members if member.sickness}
         self.sick_endpoints = {endpoint for name, endpoint in endpoints.items() if name in sick}
-        self._replicas: dict[tuple[int, bool], tuple[str, ...]] = {}
+        orders = (tuple(self._names.get(node_id, "") for node_id in order) for order in overview.shared_orders)
+        self._shared_orders = {frozenset(names): names for names in orders}
+        self._replicas: dict[tuple[int, bool, bool], tuple[str, ...]] = {}
         self.signatures = {
             endpoint: f'coordinator="{name}", epoch={overview.epoch},' for name, endpoint in endpoints.items()
         }
@@ -128,17 +132,17 @@ class RoutingTable:
         healthy = {name for name, count in healthy_votes.items() if 2 * count > len(current)}
         return RoutingTable(next(iter(current.values())), endpoints, healthy, replica_offset)
 
-    def endpoint_for(self, route: Destination) -> str | None:
+    def endpoint_for(self, route: Destination, is_busy: bool = False) -> str | None:
         """Return the endpoint to try first, or None if the choice makes no difference or no suitable node is known."""
         if route.to_primary or not self.all_are_replicas:
-            for endpoint in self.replica_endpoints(route):  # As in the cluster, the first healthy one is the primary.
-                if endpoint in self.healthy_endpoints:
+            for endpoint in self.replica_endpoints(route, is_busy):
+                if endpoint in self.healthy_endpoints:  # As in the cluster, the first healthy one is the primary.
                     return endpoint
         return None
 
-    def replica_endpoints(self, route: Destination) -> tuple[str, ...]:
+    def replica_endpoints(self, route: Destination, is_busy: bool = False) -> tuple[str, ...]:
         """Return the known endpoints of the key's replicas, healthy or not, in the order of preference."""
-        choice = (partition_of(route.key, self._overview.partitions), route.to_primary)
+        choice = (partition_of(route.key, self._overview.partitions), route.to_primary, is_busy and route.may_spread)
         if (endpoints := self._replicas.get(choice)) is None:
             names = self._replica_names(*choice)
             endpoints = self._replicas[choice] = tuple(filter(None, map(self._endpoints.get, names)))
@@ -149,7 +153,7 @@ class RoutingTable:
         remaining = {name: other for name, other in self._endpoints.items() if other != endpoint}
         return RoutingTable(self._overview, remaining, self._healthy, self._replica_offset)
 
-    def _replica_names(self, partition: int, to_primary: bool) -> tuple[str, ...]:
+    def _replica_names(self, partition: int, to_primary: bool, is_spread: bool) -> tuple[str, ...]:
         if placement := self._overview.placement:
             names = tuple(self._names[node_id] for node_id in placement[partition] if node_id in self._names)
         else:
@@ -158,4 +162,6 @@ class RoutingTable:
             names = tuple(sorted(names))
             start = self._replica_offset % len(names)
             names = names[start:] + names[:start]
+        elif not is_spread:
+            names = self._shared_orders.get(frozenset(names), names)
         return names

@@ -30,6 +30,8 @@ SHARED_CALLS_MAX = 32
 
 With larger requests, the client and the node would wait for each other instead of working in parallel.
 """
+BUSY_CONNECTIONS = 3
+"""A client with fewer requests in progress may be a single caller with some work in the background."""
 UNSHARED_S = 30.0
 """How long the client stops combining calls into one HTTP request after an endpoint, such as a proxy, rejects that."""
 READ_BYTES = 256 << 10
@@ -74,6 +76,11 @@ class Pipeline(SmallClient[PipelineConnection]):
         if not self._is_sweep_soon:
             self._sweep_in(SLOW_S)
         return exchange
+
+    @property
+    def is_busy(self) -> bool:
+        """True if several short calls are in progress, or the last HTTP request has combined some."""
+        return self._was_shared or len(self._busy) >= BUSY_CONNECTIONS
 
     def _write_alone(self, connection: PipelineConnection, call: Call) -> PipelineExchange:
         exchange = PipelineExchange(connection.endpoint, call, self.loop.create_future(), SLOW_S)

@@ -19,6 +19,7 @@ import structlog
 from aiohttp import web
 
 from kvstore.api.headers import sessions
+from kvstore.api.headers.load import BUSY
 from kvstore.api.headers.rate_limits import RENEWAL
 from kvstore.api.headers.sickness import SICK
 from kvstore.api.idempotency import request_ids
@@ -298,6 +299,8 @@ class Dispatcher:
             self._time_headers = f"Server: kvstore/{VERSION}\r\nDate: {http_date(wall_ms // 1000)}\r\n{time_line}"
             if sickness := self._view.sickness_for_clients():
                 self._time_headers += f"{SICK}: {sickness.label}\r\n"
+            if self._view.is_busy_primary():
+                self._time_headers += f"{BUSY}: 1\r\n"
         return f"X-Request-Id: {request_id}\r\n{self._time_headers}"
 
     def next_request_id(self) -> str:

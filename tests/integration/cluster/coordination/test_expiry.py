@@ -116,6 +116,7 @@ async def test_strong_reads_never_return_a_value_after_it_expired(
 
 
 @pytest.mark.parametrize("via", NODES)
+@pytest.mark.usefixtures("stored_order")
 async def test_value_expires_on_time_when_the_clocks_agree(via: int) -> None:
     cluster = await form_cluster()
     key = cluster.key_with_primary(ON_TIME)
@@ -132,6 +133,7 @@ async def test_value_expires_on_time_when_the_clocks_agree(via: int) -> None:
     assert [await read_value(cluster, node_id, key) for node_id in NODES] == [None] * 3
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_weak_reads_use_the_clock_of_the_coordinator(skewed: Cluster) -> None:
     key = skewed.key_with_primary(ON_TIME)
     await put_version(skewed, ON_TIME, key, b"value", ttl_ms=TTL_MS)
@@ -145,6 +147,7 @@ async def test_weak_reads_use_the_clock_of_the_coordinator(skewed: Cluster) -> N
 
 @pytest.mark.parametrize("via", quick_first(1, NODES))
 @pytest.mark.parametrize("primary", NODES)
+@pytest.mark.usefixtures("stored_order")
 async def test_create_succeeds_on_any_node_once_the_expiry_was_reported(
     skewed: Cluster, via: int, primary: int
 ) -> None:
@@ -174,6 +177,7 @@ async def test_create_over_an_expired_value_succeeds_without_a_prior_read(skewed
 
 
 @pytest.mark.parametrize(("coordinator", "primary"), [(BEHIND, AHEAD), (AHEAD, BEHIND)])
+@pytest.mark.usefixtures("stored_order")
 async def test_later_clock_of_coordinator_and_primary_decides_the_expiry(
     skewed: Cluster, coordinator: int, primary: int
 ) -> None:
@@ -211,6 +215,7 @@ async def test_deleting_an_expired_value_succeeds(skewed: Cluster) -> None:
 
 
 @pytest.mark.parametrize("level", quick_first(1, list(Level)))
+@pytest.mark.usefixtures("stored_order")
 async def test_write_without_ttl_removes_the_expiry(skewed: Cluster, level: Level) -> None:
     key = skewed.key_with_primary(ON_TIME)
     await put_version(skewed, AHEAD, key, b"short", ttl_ms=TTL_MS)
@@ -219,6 +224,7 @@ async def test_write_without_ttl_removes_the_expiry(skewed: Cluster, level: Leve
     assert [await read_value(skewed, node_id, key) for node_id in NODES] == [b"long"] * 3
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_strong_listing_commits_the_expiry_of_the_keys_that_it_omits(skewed: Cluster) -> None:
     key = skewed.key_with_primary(ON_TIME)
     long_lived = skewed.key_with_primary(BEHIND)
@@ -232,6 +238,7 @@ async def test_strong_listing_commits_the_expiry_of_the_keys_that_it_omits(skewe
     assert skewed.values_on_disk(long_lived) == [b"value"] * 3
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_newer_weak_write_survives_the_expiry_of_an_older_value(skewed: Cluster) -> None:
     """The tombstone keeps the version of the expired value. With a new version, it would supersede the weak write."""
     key = skewed.key_with_primary(ON_TIME)
@@ -252,6 +259,7 @@ async def test_newer_weak_write_survives_the_expiry_of_an_older_value(skewed: Cl
     assert [await read_value(skewed, node_id, key) for node_id in NODES] == [b"weak"] * 3
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_fences_survive_the_expiry_of_the_value(skewed: Cluster) -> None:
     key = skewed.key_with_primary(ON_TIME)
     ballot = skewed.nodes[ON_TIME].ballots.next_ballot()
@@ -265,6 +273,7 @@ async def test_fences_survive_the_expiry_of_the_value(skewed: Cluster) -> None:
     assert (found.record.value, found.record.fences, found.record.expires_at_ms) == (None, {"lock": 7}, 0)
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_expiry_is_not_reported_until_its_tombstone_is_committed(skewed: Cluster) -> None:
     key = skewed.key_with_primary(AHEAD)
     await put_version(skewed, ON_TIME, key, b"value", ttl_ms=TTL_MS)
@@ -308,6 +317,7 @@ async def test_late_copy_of_an_expired_value_does_not_restore_it(skewed: Cluster
     assert [await read_value(skewed, node_id, key) for node_id in NODES] == [None] * 3
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_primary_ignores_a_request_time_far_in_the_future(skewed: Cluster) -> None:
     """A node whose clock is an hour ahead must not be able to expire a live value."""
     key = skewed.key_with_primary(ON_TIME)
@@ -322,6 +332,7 @@ async def test_primary_ignores_a_request_time_far_in_the_future(skewed: Cluster)
 
 
 @pytest.mark.parametrize("step_ms", [-3_600_000, 3_600_000])
+@pytest.mark.usefixtures("stored_order")
 async def test_node_with_a_bad_clock_lets_the_primary_decide_the_expiry(step_ms: int) -> None:
     cluster = await form_cluster(wall_steps_ms={AHEAD: step_ms})
     await until(lambda: not cluster.nodes[AHEAD].peer_health.is_clock_right)
@@ -381,6 +392,7 @@ async def test_agreed_time_shows_the_right_clock_after_a_crash(count: int, steps
 
 
 @pytest.mark.parametrize("right", [0, 2], ids=["the right node saw the correction", "the right node missed it"])
+@pytest.mark.usefixtures("stored_order")
 async def test_node_that_stopped_while_all_clocks_were_ahead_deletes_no_live_value(right: int) -> None:
     cluster = await form_cluster(wall_steps_ms=dict.fromkeys(NODES, HOUR_MS))
     for node_id in NODES:
@@ -397,6 +409,7 @@ async def test_node_that_stopped_while_all_clocks_were_ahead_deletes_no_live_val
     assert [await read_value(cluster, via, key) for via in (0, 2)] == [b"value"] * 2
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_node_that_has_written_alone_does_not_follow_a_later_clock() -> None:
     cluster = await form_cluster(wall_steps_ms=dict.fromkeys(NODES, HOUR_MS))
     for node_id in NODES:
@@ -458,6 +471,7 @@ async def test_node_that_restarts_alone_discards_a_change_only_after_running_for
         assert len(node.outbox.store.by_key[b"key"].changes) == waiting
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_expiry_time_is_equal_on_all_replicas_and_survives_a_restart(skewed: Cluster) -> None:
     key = skewed.key_with_primary(AHEAD)
     await put_version(skewed, BEHIND, key, b"value", ttl_ms=TTL_MS)

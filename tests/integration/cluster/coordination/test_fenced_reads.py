@@ -62,6 +62,7 @@ def count_prepares_and_accepts(cluster: Cluster) -> list[int]:
 
 @pytest.mark.parametrize("primary", NODES)
 @pytest.mark.parametrize("reads_fenced", [True, False])
+@pytest.mark.usefixtures("stored_order")
 async def test_fenced_read_stops_a_paused_holder_from_causing_a_lost_update(primary: int, reads_fenced: bool) -> None:
     """With fencing tokens on writes only, the paused holder can write between the next holder's read and write."""
     cluster = await with_granted_fences()

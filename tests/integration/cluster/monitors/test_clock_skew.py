@@ -188,6 +188,7 @@ async def test_cut_off_node_takes_weak_writes_after_its_clock_steps(
     assert isinstance(await cluster.put(0, KEY, b"strong"), WriteOk)
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_peers_reject_writes_from_a_node_that_has_not_noticed_its_bad_clock() -> None:
     """The peers still accept its heartbeats, reads and read-backs."""
     cluster = await form_cluster()

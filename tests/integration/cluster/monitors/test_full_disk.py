@@ -78,6 +78,7 @@ async def takes_a_value(cluster: Cluster, node_id: int) -> bool:
     return not isinstance(reply, Unhealthy)
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_node_with_a_full_disk_serves_reads_and_rejects_writes() -> None:
     cluster = await form_cluster()
     await cluster.put(0, KEY, b"before", needed=3)
@@ -251,6 +252,7 @@ async def test_failing_space_reclamation_is_throttled_and_logged_once(monkeypatc
 
 
 @pytest.mark.parametrize("full_nodes", [[0], [0, 1], [0, 1, 2]], ids=["one", "a majority", "all"])
+@pytest.mark.usefixtures("stored_order")
 async def test_deletions_and_locks_work_on_full_disks(full_nodes: list[int]) -> None:
     """A deletion must reach every replica, because a full disk gains no space from deletions on other nodes."""
     cluster = await form_cluster()

@@ -290,6 +290,7 @@ async def test_new_cluster_is_ready_at_once() -> None:
     assert not any(node.health.flags for node in cluster.nodes)
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_unverified_node_rejects_all_replica_requests() -> None:
     cluster = await form_cluster()
     key = cluster.key_with_primary(2)

@@ -222,6 +222,7 @@ async def test_promise_of_a_dead_proposer_is_cleared(weak: bool, stuck: int) -> 
     )
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_weak_record_blocked_by_a_promise_is_merged_before_the_read_back() -> None:
     """A read-back alone could choose the older record of the other two replicas and displace the weak record."""
     cluster = await form_with_anti_entropy()

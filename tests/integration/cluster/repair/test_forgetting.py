@@ -170,6 +170,7 @@ async def test_purge_waits_for_a_proposal_with_an_old_token():
     assert isinstance(await writing, Conflict)
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_confirmed_purge_spares_a_key_that_is_about_to_refuse_a_retired_token(monkeypatch):
     """Safety must not depend on the expiry of prepared ballots, with which a read alone confirms the key's token."""
     monkeypatch.setattr(FastPathRules, "_expired_up_to", lambda _: 0)

@@ -126,6 +126,7 @@ async def test_replica_returns_ballots_only_for_cached_committed_keys_while_heal
 
 
 @pytest.mark.parametrize("lagging", [0, 1])
+@pytest.mark.usefixtures("stored_order")
 async def test_read_returns_the_newer_record_when_replicas_differ(lagging: int) -> None:
     """Either replica may have missed the write. Only the differing key needs a full read."""
     cluster = await with_equal_replicas(down=None)
@@ -187,6 +188,7 @@ async def test_read_waits_until_the_peer_has_the_value_on_disk() -> None:
     assert values_of([await cluster.get(0, key)]) == [b"new"]
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_key_uncommitted_on_the_coordinator_skips_the_digest_read() -> None:
     cluster = await with_equal_replicas(down=None)
     key = cluster.key_with_primary(1)

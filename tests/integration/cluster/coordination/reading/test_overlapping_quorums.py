@@ -204,6 +204,7 @@ async def test_displaced_write_stays_visible_after_a_deferred_one_has_replaced_i
     assert await get(cluster, third, Level.STRONG, 2) == b"new"
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_replica_shows_a_merged_write_until_its_own_record_has_it():
     cluster = await with_old_value(3)
     via = cluster.topology.replicas_of(KEY)[2]

@@ -144,6 +144,7 @@ async def test_many_expired_values_are_skipped_and_stay_expired_on_a_slower_cloc
     assert (await cluster.get(0, keys[-1])).record.value is None
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_values_are_not_skipped_by_a_time_that_the_other_members_refuse():
     """The node has not compared its clock with theirs yet."""
     cluster = await form_cluster()
@@ -156,6 +157,7 @@ async def test_values_are_not_skipped_by_a_time_that_the_other_members_refuse():
     assert await listed(node, EVERYTHING) == [(key, b"value") for key in keys]
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_listing_that_skips_expired_values_does_not_miss_a_renewal_in_flight():
     cluster = await form_cluster()
     key = cluster.key_with_primary(2)

@@ -103,6 +103,7 @@ def keys_with_primary(cluster: Cluster, node_id: int, keys: list[bytes] = KEYS) 
     return [key for key in keys if cluster.topology.replicas_of(key)[0] == node_id]
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_puts_with_the_same_primary_are_forwarded_together() -> None:
     cluster = await form_cluster()
     recorded = record_requests(cluster)
@@ -181,6 +182,7 @@ async def test_batch_is_not_applied_when_no_replica_is_reachable() -> None:
 @pytest.mark.parametrize(
     ("delivery", "is_applied"), [(Delivery.LOST, False), (Delivery.REPLY_LOST, True), (Delivery.SILENT, False)]
 )
+@pytest.mark.usefixtures("stored_order")
 async def test_batch_that_may_have_arrived_is_unknown_and_not_forwarded_again(
     delivery: Delivery, is_applied: bool
 ) -> None:
@@ -269,6 +271,7 @@ async def test_primary_does_not_start_a_batch_that_arrives_after_its_deadline() 
     assert all(cluster.values_on_disk(key) == [None, None, None] for key in keys)
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_primary_rejects_and_counts_puts_that_cannot_meet_their_deadline() -> None:
     cluster = await form_cluster()
     admission = cluster.nodes[1].forward_handler.admission
@@ -285,6 +288,7 @@ async def test_primary_rejects_and_counts_puts_that_cannot_meet_their_deadline()
     assert admission.in_flight == SHORT_QUEUE, "rejected puts must not count as in flight"
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_each_put_counts_as_in_flight_until_it_ends() -> None:
     cluster = await form_cluster()
     keys = keys_with_primary(cluster, 1)
@@ -310,6 +314,7 @@ async def test_node_rejects_the_whole_batch_if_it_is_no_replica_of_one_key() -> 
     assert not any(b"new" in cluster.values_on_disk(other) for other in others)
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_two_forwarded_puts_of_one_key_are_applied_in_order() -> None:
     cluster = await form_cluster()
     key = cluster.key_with_primary(1)

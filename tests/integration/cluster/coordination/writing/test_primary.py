@@ -113,6 +113,7 @@ async def test_primary_rejects_a_forwarded_write_that_cannot_meet_its_deadline()
     assert admission.in_flight == SHORT_QUEUE
 
 
+@pytest.mark.usefixtures("stored_order")
 async def test_draining_primary_leaves_no_write_unknown() -> None:
     """This is what a rolling restart under load depends on."""
     cluster = await form_cluster()

@@ -18,8 +18,8 @@ FENCE = {"KV-Fence": "l=1"}
 @pytest.mark.parametrize(
     ("method", "path", "query", "headers", "route"),
     [
-        ("PUT", key_path("a/ä %"), {}, {}, Destination("a/ä %".encode(), True)),
-        ("DELETE", key_path(b"\xff"), {"consistency": "strong"}, {}, Destination(b"\xff", True)),
+        ("PUT", key_path("a/ä %"), {}, {}, Destination("a/ä %".encode(), True, may_spread=True)),
+        ("DELETE", key_path(b"\xff"), {"consistency": "strong"}, {}, Destination(b"\xff", True, may_spread=True)),
         ("PUT", key_path("k"), {"consistency": "weak"}, {}, Destination(b"k", False)),
         ("DELETE", key_path("k"), {"consistency": "eventual"}, {}, Destination(b"k", False)),
         ("GET", key_path("k"), {}, {}, Destination(b"k", False)),

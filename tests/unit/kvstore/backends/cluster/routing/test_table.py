@@ -60,6 +60,21 @@ def test_client_and_cluster_choose_the_same_primary(cluster: tuple[Topology, fro
     assert table_of(topology, healthy).endpoint_for(Destination(key, to_primary=True)) == expected
 
 
+@given(clusters(), st.binary(min_size=1), st.booleans())
+def test_client_follows_the_shared_order_unless_it_spreads_its_writes(
+    cluster: tuple[Topology, frozenset[int]], key: bytes, is_busy: bool
+) -> None:
+    topology, healthy = cluster
+    orders = sorted(set(topology.shared_order.values()))
+    overviews = {endpoint(name): overview(topology, name, healthy, shared_orders=orders) for name in topology.by_name}
+    health = peer_health(topology, healthy)
+    health.shared_order = {} if is_busy else topology.shared_order
+    primary = health.primary_of(topology.replicas_of(key))
+
+    chosen = RoutingTable.from_overviews(overviews, 0).endpoint_for(Destination(key, True, may_spread=True), is_busy)
+    assert chosen == (None if primary is None else endpoint(topology.name_of(primary)))
+
+
 @given(clusters(), st.binary(min_size=1), st.integers(0, 1 << 16))
 def test_other_requests_go_to_a_healthy_replica_unless_every_node_is_a_replica(
     cluster: tuple[Topology, frozenset[int]], key: bytes, rotation: int
