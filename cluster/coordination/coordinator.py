@@ -14,9 +14,10 @@ that awaits the result, so cancelling that task does not cancel anything that wa
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from operator import itemgetter
 from typing import Any, assert_never
 
 from msgspec.structs import replace
@@ -228,18 +229,29 @@ class Coordinator:
         if len(indexes) == 1:
             self._send_to(self._choose_primary(batch, indexes[0], rejected_by), batch, indexes, rejected_by)
             return
-        indexes_by_primary: defaultdict[int | ReplicasUnavailable, list[int]] = defaultdict(list)
-        topology = self._topology()
-        depends_on_change = self._context.peer_health.has_unwritable_node  # A full disk still takes deletes.
-        primaries: dict[tuple[int, ...], int | ReplicasUnavailable] = {}
-        partitions = slices_of([changes[index][0] for index in indexes], topology.partitions)
-        for index, partition in zip(indexes, partitions, strict=True):
-            node_ids = topology.replica_ids[partition]
-            if (primary := primaries.get(node_ids)) is None or depends_on_change:
-                primary = primaries[node_ids] = self._choose_primary(batch, index, rejected_by)
-            indexes_by_primary[primary].append(index)
-        for primary, group in indexes_by_primary.items():
+        for primary, group in self._group_by_primary(batch, indexes, rejected_by).items():
             self._send_to(primary, batch, group, rejected_by)
+
+    def _group_by_primary(
+        self, batch: ChangeBatch, indexes: Sequence[int], rejected_by: tuple[int, ...]
+    ) -> Mapping[int | ReplicasUnavailable, Sequence[int]]:
+        choose = partial(self._choose_primary, batch, rejected_by=rejected_by)
+        if (
+            self._context.peer_health.has_unwritable_node
+        ):  # The choice depends on the change: a full disk takes deletes.
+            primaries = list(map(choose, indexes))
+        else:
+            topology = self._topology()
+            partitions = slices_of(map(itemgetter(0), map(batch.changes.__getitem__, indexes)), topology.partitions)
+            replicas = list(map(topology.replica_ids.__getitem__, partitions))
+            chosen = {node_ids: choose(index) for node_ids, index in dict(zip(replicas, indexes, strict=True)).items()}
+            if len(distinct := set(chosen.values())) == 1:
+                return {distinct.pop(): indexes}
+            primaries = list(map(chosen.__getitem__, replicas))
+        groups: defaultdict[int | ReplicasUnavailable, list[int]] = defaultdict(list)
+        for index, primary in zip(indexes, primaries, strict=True):
+            groups[primary].append(index)
+        return groups
 
     def _choose_primary(
         self, batch: ChangeBatch, index: int, rejected_by: tuple[int, ...]

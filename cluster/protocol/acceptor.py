@@ -94,7 +94,7 @@ class Acceptor:
         promised = message.next_ballot or record.ballot
         if promised < state.promised:  # noqa: PLR1730 - max() takes several times as long, on every replica of a write
             promised = state.promised
-        displaced = held if held is not None and self.displaces(held, record) else None
+        displaced = held if held is not None and held.weak and self.displaces(held, record) else None
         if held is not None and (held.fences is not None or held.requests is not None):
             record = self.with_requests_of(self.with_fences_of(record, held), held)
             displaced = displaced and displaced.without_fences()  # The fencing tokens stay with the key.

@@ -60,6 +60,7 @@ from kvstore.storage.record import Record, ReplicaState
 
 log = structlog.get_logger()
 _key_of = attrgetter("key")
+_value_of = attrgetter("record.value")
 
 
 class Replica:
@@ -154,6 +155,8 @@ class Replica:
         decide = self._hooks.decide_accept or self._acceptor.accept
         ticket = self._commits.open_batch
         keys = list(map(_key_of, accepts))
+        # One charge for all is much cheaper. It also counts refused values, until the disk is next measured.
+        is_charged = self.space.charge_if_plentiful(sum(map(len, filter(None, map(_value_of, accepts)))), len(keys))
         try:
             for index, key, accept, entry in zip(indexes, keys, accepts, self._entries_of(keys), strict=True):
                 if entry is None:
@@ -169,7 +172,9 @@ class Replica:
                 if record.weak and record.ballot == record.version:
                     self.weak_accepts[self._trees.partition_of(key)] += 1
                 before = entry.state
-                decision = self._charge(accept, before, decide(before, accept))
+                decision = decide(before, accept)
+                if not is_charged or decision.displaced is not None:
+                    decision = self._charge(accept, before, decision)
                 if decision.state is not before:  # Update now, as the next accept may be for the same key.
                     entry.state = decision.state
                     entry.ticket = ticket
@@ -185,7 +190,22 @@ class Replica:
         finally:
             self.states.write_all(changed)
         self._clock.absorb(highest)
-        if missing and not are_loaded:
+        if missing:
+            self._accept_missing(missing, result, last_ticket, respond, token, are_loaded)
+            return
+        self._reply(last_ticket, respond, token, result)
+
+    def _accept_missing(
+        self,
+        missing: dict[int, Accept],
+        result: AcceptedMany,
+        last_ticket: int,
+        respond: Respond,
+        token: int,
+        were_loaded: bool,
+    ) -> None:
+        """Continue _accept_all() with the accepts whose keys are not cached, given by their index in the batch."""
+        if not were_loaded:
             rest = list(missing.values())
             accept_loaded = partial(self._accept_all, rest, list(missing), result, last_ticket, respond, token, True)
             self._loader.load_keys(list(map(_key_of, rest)), accept_loaded)

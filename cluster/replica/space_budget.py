@@ -68,9 +68,19 @@ class SpaceBudget:
         size = _row_bytes(value_bytes)
         if size > self._left_bytes and not self.fits(value_bytes, is_essential=is_essential):
             return False
+        self._take(size)
+        return True
+
+    def charge_if_plentiful(self, values_bytes: int, count: int) -> bool:
+        """Take at least the space for `count` values of this total size, unless that would leave the budget low."""
+        size = values_bytes + min(values_bytes, count * ROW_WASTE_BYTES_MAX)
+        if is_plentiful := self._left_bytes - size >= LOW_BYTES:
+            self._take(size)
+        return is_plentiful
+
+    def _take(self, size: int) -> None:
         self._left_bytes -= size
         self._charged[self._commits.open_batch] += size
-        return True
 
 
 def _row_bytes(value_bytes: int) -> int:

@@ -84,32 +84,36 @@ class ChangeLog:
             partition_of = self._services.trees.partition_of
             writes = [write for write in writes if partition_of(write[0]) not in self._incoming_partitions]
         pages = self._pages
+        page = pages[-1] if pages else []
         end = self._end
         bytes_left = self._page_bytes_left
         for key, before, record in writes:
             if not key[0]:
                 continue
-            rank = rank_of(record)
-            if before is not None:
-                previous_rank = rank_of(before)
-            elif is_tombstone_rank(rank):
-                previous_rank = self._rank_of_absent_key(key)
+            if (
+                (value := record.value) is not None
+                and (size := len(value)) <= VALUE_BYTES_MAX
+                and record.content_type != INTENT_TYPE
+                and (
+                    before is None
+                    or (
+                        before.value is not None
+                        and before.content_type != INTENT_TYPE
+                        and before.version != record.version
+                    )
+                )
+            ):  # This is _entry_of() for an ordinary put, inlined because it runs on three replicas.
+                previous_rank = NEVER_WRITTEN_RANK if before is None else 2 * before.version
+                logged = record if record.requests is None and record.fences is None else record.without_fences()
+                entry = ChangeLogEntry(end, key, logged, True, 2 * record.version, previous_rank)
+            elif (other := self._entry_of(end, key, before, record)) is not None:
+                entry, size = other, len(other.record.value or b"")
             else:
-                previous_rank = NEVER_WRITTEN_RANK
-            attempt = attempt_number_of(record) if record.content_type == INTENT_TYPE else None
-            if rank == previous_rank and attempt is None and not is_intent(before):
                 continue
-            size = len(record.value or b"")
-            logged = record
-            if not (has_value := attempt is None and size <= VALUE_BYTES_MAX):
-                logged = replace(record, value=None, fences=None, requests=None)
-                size = 0
-            elif record.requests is not None or record.fences is not None:
-                logged = replace(record, fences=None, requests=None)
             if bytes_left <= 0:
-                pages.append([])
+                pages.append(page := [])
                 bytes_left = PAGE_BYTES
-            pages[-1].append(ChangeLogEntry(end, key, logged, has_value, rank, previous_rank, attempt))
+            page.append(entry)
             bytes_left -= ENTRY_BYTES + len(key) + size
             end += 1
         if end != self._end:
@@ -118,6 +122,24 @@ class ChangeLog:
             self._ticket = ticket
             while self._waiters:
                 self._waiters.popitem()[1].set()
+
+    def _entry_of(self, position: int, key: bytes, before: Record | None, record: Record) -> ChangeLogEntry | None:
+        """Return the entry for a write, or None if the write is not logged."""
+        rank = rank_of(record)
+        if before is not None:
+            previous_rank = rank_of(before)
+        elif is_tombstone_rank(rank):
+            previous_rank = self._rank_of_absent_key(key)
+        else:
+            previous_rank = NEVER_WRITTEN_RANK
+        attempt = attempt_number_of(record) if record.content_type == INTENT_TYPE else None
+        if rank == previous_rank and attempt is None and not is_intent(before):
+            return None
+        if not (has_value := attempt is None and len(record.value or b"") <= VALUE_BYTES_MAX):
+            record = replace(record, value=None, fences=None, requests=None)
+        elif record.requests is not None or record.fences is not None:
+            record = record.without_fences()
+        return ChangeLogEntry(position, key, record, has_value, rank, previous_rank, attempt)
 
     def mark_gap(self, ticket: int) -> None:
         """Invalidate all positions as a restart does, because the commit `ticket` stores a record without an entry."""

@@ -104,7 +104,8 @@ class FastPathRules:
         if not self._is_uncontended(partition_of(key, topology.partitions), own):
             return False
         if (request := change.request_id) is None:
-            return not has_recent_requests(own, unix_ms_of(ballot))
+            has_log = own is not None and own.record is not None and own.record.requests is not None
+            return not (has_log and has_recent_requests(own, unix_ms_of(ballot)))
         is_owner = self.may_use_ballot(key, NONE + 1, topology, change)
         return is_owner and self.unprepared.may_skip_prepare(request, ballot, own)
 

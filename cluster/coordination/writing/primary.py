@@ -116,15 +116,17 @@ class Primary:
         queues = self.queues
         deadline_s = batch.deadline_s
         start = self._tick_batch.add
+        guard = self._hooks.guard_fenced
         for index in indexes:
             key, change = changes[index]
             write = PendingWrite(batch, index, key, change, deadline_s)
-            if (fences := _fences_of(change)) and not batch.is_guarded and self._hooks.guard_fenced is not None:
-                self._hooks.guard_fenced(write, fences)
+            is_simple = type(change) is PutChange and change.fence is None and not change.condition.kind
+            if not is_simple and (fences := _fences_of(change)) and not batch.is_guarded and guard is not None:
+                guard(write, fences)
                 continue
             if change.request_id is not None and not from_cas_queue and not self._admit(write, change.request_id):
                 continue
-            if is_new_single and (cas_change := cas_change_in(change)):
+            if not is_simple and is_new_single and (cas_change := cas_change_in(change)):
                 self._cas_queues.submit(write, cas_change)
             elif key in queues:
                 self._enqueue(write)
@@ -212,11 +214,12 @@ class Primary:
         for write in writes:
             key = write.key
             ballot = next(ballots)
-            if available < write.batch.needed:
-                self.finish(write, ReplicasUnavailable(write.batch.needed, available, topology.names(alive)))
+            batch = write.batch
+            if available < batch.needed:
+                self.finish(write, ReplicasUnavailable(batch.needed, available, topology.names(alive)))
                 continue
-            prepared = take_prepared(key, max(expired_up_to, write.batch.above) if write.batch.above else expired_up_to)
-            prepared = prepared or write.batch.take_first_ballot()
+            prepared = take_prepared(key, max(expired_up_to, batch.above) if batch.above else expired_up_to)
+            prepared = batch.take_first_ballot() if batch.first_ballot and prepared is None else prepared
             queue = self.queues[key]
             proposed = write
             accept = None
@@ -231,7 +234,7 @@ class Primary:
             if accept is not None:
                 accepts[proposed] = accept
             elif may_skip_prepare(key, write.change, ballot, topology):
-                is_bulk = len(write.batch.changes) >= BULK_WRITES_MIN and not write.batch.is_gathered
+                is_bulk = len(batch.changes) >= BULK_WRITES_MIN and not batch.is_gathered
                 to_prepare = NONE if is_bulk else next(ballots)
                 unprepared_accepts[write] = accept_after_promises(key, write.change, ballot, to_prepare)  # type: ignore[arg-type]
             elif is_plain_put(write.change):

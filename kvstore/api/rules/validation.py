@@ -62,6 +62,8 @@ def _text_problem(encoded: bytes, bytes_min: int, bytes_max: int) -> str | None:
 
 def key(encoded: bytes) -> bytes:
     """Validate a key, and return it unchanged."""
+    if 0 < len(encoded) <= KEY_BYTES_MAX and encoded.isascii() and 0 not in encoded:
+        return encoded
     return text("key", encoded, KEY_BYTES_MAX, code="bad-key")
 
 
