@@ -40,7 +40,7 @@ class UpgradeGate:
         self._topology = topology
         self._is_alive = is_alive
         self._store = store
-        self.on_release_change: Callable[[], None] = lambda: None
+        self.on_release_change: Callable[[bool], None] = lambda was_open: None
         """Is called when the entries change in a cluster in which a member has, or has had, PREVIOUS_PROTOCOL."""
         self.is_open = False
         """True if all members have LATEST_PROTOCOL."""
@@ -71,6 +71,10 @@ class UpgradeGate:
         assumed = dict.fromkeys(self._topology().by_node_id, 1) if self.is_open else {}
         self._update(assumed | self.generations)
 
+    def reaches_previous_release(self) -> bool:
+        """Return True if a member with PREVIOUS_PROTOCOL is up."""
+        return any(self._is_alive(node) for node, protocol in self.protocols.items() if protocol == PREVIOUS_PROTOCOL)
+
     def refusal(self, feature: str) -> str:
         """Return the message of the error `not-yet-supported`, for a feature that the closed gate holds back."""
         topology = self._topology()
@@ -84,12 +88,12 @@ class UpgradeGate:
         )
 
     def _update(self, generations: dict[int, int]) -> None:
-        before = self.generations
+        before, was_open = self.generations, self.is_open
         self._apply(generations)
         if self.generations != before:
             self._store(msgspec.json.encode(self.generations))
             if max(self.generations.values(), default=1) > 1:
-                self.on_release_change()
+                self.on_release_change(was_open)
 
     def _apply(self, generations: dict[int, int]) -> None:
         members = self._topology().by_node_id

@@ -41,6 +41,8 @@ DNS_WAIT_S = 90.0
 Their requests need a relay meanwhile, so a rolling restart must not stop the next member. The time covers two layers
 of caches that keep an entry for 30 s, as in Kubernetes. After it, the link counts as broken for another reason.
 """
+GATE_LAG_MS = 10_000
+"""How much later than this node another may close its gate. It covers many heartbeats and the allowed clock skew."""
 
 MemberState = Literal["self", "alive", "suspect", "down"]
 """A member's state as one node sees it: the node itself, heard from recently, silent for a while, or considered down.
@@ -112,6 +114,7 @@ class ClusterView:
         self.cluster_time_ms = cluster.ballots.cluster_time_ms
         self.mixed_until_ms = self.cluster_time_ms()
         """A node of the previous release may have had an attempt of a request whose id has a time up to this one."""
+        self._open_until_ms = self.mixed_until_ms
         self.gate.on_release_change = self._note_release_change
         store = partial(cluster.commits.set_metadata, HTTP_ADDRESSES)
         self._addresses = KnownAddresses(cluster.engine.metadata.get(HTTP_ADDRESSES), state.topology, store)
@@ -122,9 +125,15 @@ class ClusterView:
         self.topology = self._membership.topology
         self.is_outside_cluster = self._not_serving_reason() is not None
 
-    def _note_release_change(self) -> None:
+    def _note_release_change(self, was_open: bool) -> None:
         """Allow a margin, because the previous release accepts a UUID from a client whose clock is far ahead."""
         self.mixed_until_ms = self.cluster_time_ms() + RETENTION_MS
+        if was_open:
+            self._open_until_ms = self.cluster_time_ms() + GATE_LAG_MS
+
+    def runs_with_previous_release(self, since_ms: int) -> bool:
+        """Return True if a member of the previous release is up, and no node's gate has been open since this time."""
+        return since_ms > self._open_until_ms and self.gate.reaches_previous_release()
 
     def mark_started(self) -> None:
         """Begin the periods PEER_WAIT_S and DNS_WAIT_S, in which this node's readiness waits for its peers."""

@@ -52,20 +52,12 @@ def uuid_of(context: RequestContext) -> str | None:
 
 
 def idempotency_key_of(context: RequestContext, fingerprint: bytes = b"") -> TxnIdempotencyKey:
-    """Return the name of a request's idempotency record. Raises BadRequest or Problem.
-
-    A write with a UUID needs a record if the request log cannot decide it. As in that log, the UUID belongs to the key.
-    """
-    if (uuid := uuid_of(context)) is None:
-        return ordinary_key_of(context, fingerprint)
-    return TxnIdempotencyKey(msgpack.encode((context.name, uuid.lower())), fingerprint, True, fingerprint)
-
-
-def ordinary_key_of(context: RequestContext, fingerprint: bytes) -> TxnIdempotencyKey:
     """Return the idempotency key of a request, scoped to the caller's access token. Raises BadRequest or Problem.
 
     To find the record of an attempt with another secret, call a function of record_pointers.py first.
     """
+    if (uuid := uuid_of(context)) is not None:  # As in the request log, a UUID belongs to the key and not to a token.
+        return TxnIdempotencyKey(msgpack.encode((context.name, uuid.lower())), fingerprint, True, fingerprint)
     key = key_in_header(context)
     is_unique = context.params.idempotency == "auto" or key.startswith(GENERATED_KEY_PREFIX)
     # Use the token's secret, not its name, so that a node with authentication still off computes the same key.

@@ -4,10 +4,9 @@ The request log needs a creation time by the cluster's clock, but a UUID has the
 waits until that time has passed, because the primary would otherwise move its ballots ahead to it. An early time is
 safe, and only makes the request log forget the id sooner.
 
-A node of 0.6.0 takes the UUID for an ordinary idempotency key, and never looks in the request log. While such a node
-may get another attempt, or may have had one, the write first *claims* the idempotency record that 0.6.0 would use. If
-0.6.0 has written that record, the request is its retry. Otherwise the claim makes 0.6.0 refuse all other attempts. This
-release applies the write in the same way with and without a claim, so its nodes need not agree about the upgrade.
+A node of 0.6.0 takes the UUID for an ordinary idempotency key, and never looks in the request log. While such a node is
+up, this release does the same. Before and after that, nodes may choose differently, so the idempotency record decides:
+a write uses the log only once it has written a *claim* to that record, which no other attempt can then use.
 """
 
 from __future__ import annotations
@@ -21,10 +20,11 @@ from msgspec.structs import replace
 from kvstore.api.idempotency import request_ids
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.operations import AtomicOperation
-from kvstore.cluster.model.requests import Condition, FencingToken
+from kvstore.cluster.model.requests import Condition, FencingToken, ReplicasUnavailable
 from kvstore.cluster.protocol.writes.retries import RETENTION_MS
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnKeyReused
-from kvstore.server.http.idempotency import keys
+from kvstore.server.http.idempotency import atomic_writes, keys
+from kvstore.server.http.idempotency.replays import NoRecord, RecordUnreadable
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import RETRY_WITH_SAME_KEY, failure_problem, request_id_forgotten
@@ -34,7 +34,7 @@ from kvstore.storage.request_log import RequestId
 AHEAD_MS_MAX = 5_000
 """The furthest that the time in a UUID may be ahead. By default, a node's own clock may be this far behind."""
 CLAIM = b"logged"
-"""The fingerprint in a claim. Release 0.6.0 cannot compare it with a request, and so reports an unknown outcome."""
+"""The fingerprint in a claim. It matches no request, so release 0.6.0 refuses every attempt."""
 _encode = msgpack.Encoder().encode
 
 
@@ -56,7 +56,7 @@ def is_ready(context: RequestContext, request_id: RequestId) -> bool:
 async def prepare(context: RequestContext, request_id: RequestId) -> bool:
     """Wait for the time in a UUID, and claim its idempotency record if necessary. Raises Problem.
 
-    Return False if 0.6.0 has handled an earlier attempt. The request then has an ordinary idempotency key.
+    Return False if the write must use that record instead of the log. The UUID is then an ordinary idempotency key.
     """
     if is_ready(context, request_id):
         return True
@@ -68,12 +68,10 @@ async def prepare(context: RequestContext, request_id: RequestId) -> bool:
     if ahead_ms > 0:
         _require_time_to_wait(ahead_ms, params.timeout_s)
         await context.pause((ahead_ms + 1) / 1000)
-    is_logged = is_ready(context, request_id) or await _claim(context, deadline_s - monotonic())
-    context.params = replace(
-        params,
-        timeout_s=max(deadline_s - monotonic(), 0.001),
-        idempotency=request_ids.LOGGED if is_logged else "required",
-    )
+    context.params = replace(params, idempotency="required")  # The idempotency record is that of an ordinary key.
+    is_logged = is_ready(context, request_id) or await _may_use_log(context, request_id, deadline_s)
+    left_s = max(deadline_s - monotonic(), 0.001)
+    context.params = replace(params if is_logged else context.params, timeout_s=left_s)
     return is_logged
 
 
@@ -90,13 +88,20 @@ def _require_time_to_wait(ahead_ms: int, timeout_s: float) -> None:
         raise Problem("overloaded", detail, headers="Retry-After: 1\r\n", retry_after_s=1.0)
 
 
-async def _claim(context: RequestContext, timeout_s: float) -> bool:
-    """Write a claim to the idempotency record that 0.6.0 uses. Return False if the record holds something else."""
+async def _may_use_log(context: RequestContext, request_id: RequestId, deadline_s: float) -> bool:
+    """Claim the request's idempotency record, unless the write has used that record or should use it."""
     service = context.service
-    context.exclude_from_latency()
+    majority = service.view.topology.majority
+    try:
+        return (await atomic_writes.read(context, context.name)).stored_outcome.fingerprint == CLAIM
+    except RecordUnreadable:
+        raise failure_problem(ReplicasUnavailable(majority, 0, ()), "written") from None
+    except NoRecord:
+        if service.view.runs_with_previous_release(request_id.created_ms):
+            return False
     operations = [(context.name, AtomicOperation(None))]
-    record = keys.ordinary_key_of(context, CLAIM)
-    request = TransactionRequest(operations, service.view.topology.majority, timeout_s, record, [])
+    claim = keys.idempotency_key_of(context, CLAIM)
+    request = TransactionRequest(operations, majority, deadline_s - monotonic(), claim, [])
     outcome = await service.cluster.transact(request, context.author)
     if isinstance(outcome, TxnCompleted | TxnKeyReused):
         return isinstance(outcome, TxnCompleted)
