@@ -15,6 +15,7 @@ from kvstore.cluster.membership.directory_state import PEERS
 from kvstore.cluster.membership.remembered_peers import RememberedPeers
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import WriteRequest
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_PROTOCOL
 from kvstore.storage.log_finding import LOG_IN_DOUBT_METADATA
 from tests.simulation.machine import PLENTY_BYTES, RESERVE_BYTES, Machine, NodeProcess
 from tests.support.memory_engine import MemoryDirectory
@@ -54,6 +55,7 @@ class FaultInjector:
             (options.hidden_rollbacks_rate, self._hidden_rollback),
             (options.clones_rate, self._run_clones),
             (options.restarts_rate, self._restart),
+            (options.release_changes_rate, self._change_release),
         ]
         return [self._repeat(rate, inject, Random(self._random.getrandbits(64))) for rate, inject in kinds if rate]
 
@@ -253,8 +255,18 @@ class FaultInjector:
             request = WriteRequest(key, b"of a copy", "", level, majority(3) if level is Level.STRONG else 1, 1.0)
             self._loop.create_task(clone.node.router.write(request), context=clone.lifetime.context.copy())
 
+    async def _change_release(self, random: Random) -> None:
+        """Upgrade the member that runs the previous release, or roll one back if there is none."""
+        older = (machine for machine in self._world.machines if machine.protocol == PREVIOUS_PROTOCOL)
+        machine = next(older, None) or self._random_machine(random)
+        machine.protocol = LATEST_PROTOCOL if machine.protocol == PREVIOUS_PROTOCOL else PREVIOUS_PROTOCOL
+        self._record(f"{machine.name} gets protocol {machine.protocol}", "release changed")
+        self._stop(machine)
+
     async def _restart(self, random: Random) -> None:
-        machine = self._random_machine(random)
+        self._stop(self._random_machine(random))
+
+    def _stop(self, machine: Machine) -> None:
         if machine.process is not None and machine.process.is_serving and not self._world.is_rolled_back:
             self._record(f"{machine.name} is stopped", "graceful restart")
             self._loop.create_task(machine.process.stop(), context=machine.process.lifetime.context.copy())

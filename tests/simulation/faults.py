@@ -894,7 +894,7 @@ MUTANTS = (
         "Requests that wait on a broken link end once a relay works.",
         "Later requests queue behind them until they time out.",
         lambda: [patch.object(Relays, "_close_direct_link", lambda *_: None)],
-        _SCRIPTED_PARTITION,
+        replace(_SCRIPTED_PARTITION, delay_s=0.016),  # Distant nodes have different primaries.
         partitions.write_behind_transaction_on_broken_link,
     ),
     Mutant(

@@ -117,6 +117,8 @@ class SimulationOptions:
     pauses_rate: float = 0.0
     restarts_rate: float = 0.0
     """How often a node is shut down gracefully and started again."""
+    release_changes_rate: float = 0.0
+    """How often a member is restarted with the previous release, or upgraded again."""
     down_s: float = 2.0
     """The average time for which a node is down or paused."""
     kill_all: float = 0.0
@@ -310,6 +312,7 @@ def _draw_options_without_history(seed: int) -> SimulationOptions:
     options = replace(options, request_ids=Random(f"request ids of {seed}").choice((0.0, 0.5, 1.0)))
     options = replace(options, uuids=Random(f"UUIDs of {seed}").choice((0.0, 0.5, 1.0)))
     options = replace(options, loses_logs=Random(f"lost logs of {seed}").random() < 0.5)
+    options = replace(options, release_changes_rate=Random(f"releases of {seed}").choice((0.0, 0.0, 0.0, 0.3)))
     if seed % 3 != 1:
         return options
     return replace(

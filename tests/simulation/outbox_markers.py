@@ -93,7 +93,7 @@ async def member_is_replaced(world: SimulatedWorld) -> None:
 
 def _owner(world: SimulatedWorld) -> Machine:
     """Return a member that does not run the sweep."""
-    return world.machine_of(world.topology.replicas_of(RETIRED_RUNS_KEY)[-1])
+    return world.machine_of(world.preference_list(RETIRED_RUNS_KEY)[-1])
 
 
 async def _change_while_cut_off(world: SimulatedWorld, owner: Machine, keys: tuple[str, ...] = KEYS) -> None:

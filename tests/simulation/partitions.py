@@ -181,7 +181,7 @@ async def write_after_refusal_beside_silent_replica(world: SimulatedWorld) -> No
     """One replica refuses a prepare while another has just been cut off. The write must not wait for that one."""
     client = _Client(world, "client", 0)
     await asyncio.sleep(SETTLED_S)
-    primary, refusing, silent = world.topology.replicas_of(b"key")
+    primary, refusing, silent = world.preference_list(b"key")
     world.network.isolate(silent)
     await asyncio.sleep(GRACE_S)
     for machine in world.machines:

@@ -28,7 +28,7 @@ SLOW_REPLACEMENT = SimulationOptions(
 async def read_around_a_merge(world: SimulatedWorld) -> None:
     """Let a read ask two replicas before a merge, and the third after it has learned of the commit, but has no copy."""
     client, links = SimulatedClient(world, "client", 0), world.network.links
-    primary, writer, reader = world.topology.replicas_of(b"k0")
+    primary, writer, reader = world.preference_list(b"k0")
     await client.write("strong", primary, "k0", "old")
     await asyncio.sleep(0.3)
     links[writer, primary].slow_s, links[reader, writer].slow_s, links[primary, writer].slow_s = 0.01, 0.07, 1.0
@@ -49,7 +49,7 @@ async def read_around_a_merge(world: SimulatedWorld) -> None:
 async def transact_in_two_replica_sets(world: SimulatedWorld) -> None:
     """Cut off a replica that is in both sets, so that a transaction with w=3 locks its keys on the other three."""
     operator = Operator(world, "operator", 0)
-    primary, staying, leaving = world.topology.replicas_of(b"k0")
+    primary, staying, leaving = world.preference_list(b"k0")
     for number in range(world.options.keys):
         await operator.write(operator.name, primary, f"k{number}", f"first{number}")
     await operator.commit(primary, [Replace(f"n{leaving}", "n3")])

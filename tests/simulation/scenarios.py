@@ -119,7 +119,7 @@ async def create_at_a_primary_that_missed_the_key(world: SimulatedWorld) -> None
     """Write a key while its primary is down, and then ask that node to create the key. Use SLOW_ANTI_ENTROPY."""
     operator = Operator(world, "operator", 0)
     await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
-    primary, other, _ = world.topology.replicas_of(b"k0")
+    primary, other, _ = world.preference_list(b"k0")
     world.machines[primary].kill("so that it misses the put")
     await asyncio.sleep(WITHIN_S / 10)
     await operator.write("put", other, "k0", "first")
@@ -134,7 +134,7 @@ async def defer_at_a_cut_off_node(world: SimulatedWorld) -> None:
     await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
     await operator.write("strong", 0, "k0", "strong")
     await asyncio.sleep(WITHIN_S / 10)
-    host = world.topology.replicas_of(b"k0")[0]
+    host = world.preference_list(b"k0")[0]
     world.network.isolate(host)
     await operator.write("deferred", host, "k0", "deferred", level=Level.WEAK)
     world.machines[host].kill("before the merge has reached a majority")
@@ -210,7 +210,7 @@ async def write_between_the_marks(world: SimulatedWorld) -> None:
     for key in ("k0", "k1"):
         await operator.write(f"old {key}", 0, key, f"old {key}")
     await asyncio.sleep(1.0)
-    early, *late = world.topology.replicas_of(b"k0")
+    early, *late = world.preference_list(b"k0")
     processes = [world.machines[host].process for host in late]
     delayed = []
     with ExitStack() as stack:

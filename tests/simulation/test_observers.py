@@ -48,7 +48,7 @@ async def serve_term(machine: Machine) -> list[Leadership]:
 
 async def replicas(world: SimulatedWorld) -> list[Machine]:
     await world.wait_until(lambda: not world.member_activity(), END_S, "all members are healthy and idle")
-    return [*map(world.machine_of, world.topology.replicas_of(lock_key(NAME)))]
+    return [*map(world.machine_of, world.preference_list(lock_key(NAME)))]
 
 
 @pytest.mark.parametrize("seed", quick_first(1, range(5)))

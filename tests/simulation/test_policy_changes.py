@@ -154,7 +154,7 @@ def test_strong_writes_go_on_after_a_restart_while_the_replicas_of_the_table_are
 
 def test_change_succeeds_although_the_primary_of_the_table_has_just_been_cut_off() -> None:
     async def script(site: Site) -> None:
-        primary, host, _ = site.world.topology.replicas_of(POLICIES_KEY)
+        primary, host, _ = site.world.preference_list(POLICIES_KEY)
         site.world.network.isolate(primary)
         assert await change(site, Policy(keep_versions=5), host) == (f"n{primary}",)
 

@@ -25,6 +25,7 @@ from typing import Any
 import structlog
 from msgspec import structs
 
+from kvstore.cluster.membership.distances import FAR_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology, initial_topology
 from kvstore.cluster.model.intents import TXN_RECORD_TYPE, TxnApplied, intent_of, txn_record_of
@@ -151,6 +152,11 @@ class SimulatedWorld:
     def members(self) -> list[Machine]:
         """The machines that are members in the newest topology."""
         return [self.machines[host_of(name)] for name in self.topology.by_name]
+
+    def preference_list(self, key: bytes) -> tuple[int, ...]:
+        """Return the key's replicas in the order of preference on which upgraded members settle."""
+        node_ids = self.topology.replicas_of(key)
+        return node_ids if 2 * self.options.delay_s > FAR_S else self.topology.shared_order[node_ids]
 
     def machine_of(self, node_id: int) -> Machine:
         """Return the machine of the current or removed member with this node id."""

@@ -203,7 +203,8 @@ def moved_primary(world: SimulatedWorld) -> str:
     for machine in world.machines:
         if machine.process is None or not machine.process.is_serving:
             return f"{machine.name} is not serving"
+        by_preference = world.machines[0].process.node.peer_health.by_preference
         for partition, replicas in enumerate(world.topology.replica_ids):
-            if (primary := machine.process.node.peer_health.primary_of(replicas)) != replicas[0]:
+            if (primary := machine.process.node.peer_health.primary_of(replicas)) != by_preference(replicas)[0]:
                 return f"{machine.name} takes {primary} for the primary of partition {partition}, of {replicas}"
     return ""

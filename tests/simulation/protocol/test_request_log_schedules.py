@@ -8,16 +8,18 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from kvstore.cluster.coordination.writing.ownership_lease import OwnershipLeases
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.protocol.writes.proposer import Proposer
+from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.storage import record
 from kvstore.storage.ballot import NONE
 from kvstore.storage.request_log import RequestLog, inherit_requests
 from tests.simulation.protocol.request_log_model import PRESETS, RequestLogModel, RequestLogNode, is_correct
 
-ALL, PUTS, CONDITIONS, TRIMMED, PURGED = PRESETS.values()
+ALL, PUTS, LENT, CONDITIONS, TRIMMED, PURGED = PRESETS.values()
 SEEDS = 100
 MUTANT_SEEDS = 3_000
 
@@ -118,6 +120,12 @@ MUTANTS = {
         [(retries, "RequestLog", complete_log)],
     ),
     "every node skips the prepare": (PUTS, [(UnpreparedPuts, "lower_bound", lambda *_: NONE)]),
+    "a lender owns what it has lent": (LENT, [(OwnershipLeases, "keep", lambda *_: True)]),
+    "a borrower needs no lease": (LENT, [(OwnershipLeases, "borrow", lambda *_: True)]),
+    "a lease outlasts the ballot ceiling": (
+        LENT,
+        [(BallotClock, "promise_ceiling", lambda self, _, lead_ms: self.latest_ms() + lead_ms)],
+    ),
     "a second attempt skips the prepare": (PUTS, [(UnpreparedPuts, "is_first_attempt", lambda *_: True)]),
     "a restarted owner trusts older ids": (PUTS, [(UnpreparedPuts, "__init__", trust_ids_from_before_the_start)]),
     "the owner skips the prepare under any ballot": (
