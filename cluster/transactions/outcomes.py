@@ -23,6 +23,11 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.storage.keyspace import key_in_partition, partition_of
 
+LOCKING_SHARE = 0.8
+"""The fraction of a transaction's timeout that may be spent on locking its keys.
+
+The rest is kept for the commit, so that the request does not end with an unknown outcome.
+"""
 NO_RECORD_YET = b""
 """The record key of a transaction that may join a group. It gets a record of its own only if it has to run alone."""
 RECORD_NEEDS_SPACE = (
@@ -145,6 +150,11 @@ class PendingTransaction(Struct, frozen=True):
     """A Unix time before which no request can have used the record key, or 0 if that is not known."""
     has_waited: bool = False
     """True if the transaction has spent some of its timeout in the coordinator's queue."""
+
+    @property
+    def lock_deadline_s(self) -> float:
+        """The time by which the transaction must have locked all its keys."""
+        return self.deadline_s - (1 - LOCKING_SHARE) * self.request.timeout_s
 
 
 class TxnCompleted(Struct, frozen=True):

@@ -17,13 +17,8 @@ from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.model.intents import (
     BUSY,
     TXN_RECORD_PREFIX,
-    AllowExpiry,
-    ResolveIntent,
-    TransactionStep,
     TxnApplied,
     TxnAttempt,
-    WriteIntent,
-    intent_of,
 )
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationFailed, OperationResult
 from kvstore.cluster.model.requests import (
@@ -34,11 +29,11 @@ from kvstore.cluster.model.requests import (
     Unknown,
     WriteOk,
 )
-from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.abandoned import AbandonedTransactions
+from kvstore.cluster.transactions.attempts import Attempts
 from kvstore.cluster.transactions.batch_transaction import Batch, BatchTransaction
-from kvstore.cluster.transactions.confirmation import IntentChecker
 from kvstore.cluster.transactions.first_ballots import FirstBallots
 from kvstore.cluster.transactions.group_runner import GroupMember, OpenGroups
 from kvstore.cluster.transactions.history_transaction import HistoryTransaction
@@ -56,17 +51,10 @@ from kvstore.cluster.transactions.steps import RETRY_DELAY_S, StepRunner
 from kvstore.cluster.transactions.write_batcher import WriteBatcher, can_be_batched
 from kvstore.storage.ballot import NONE, ballot_of
 
-LOCKING_SHARE = 0.8
-"""The fraction of a transaction's timeout that may be spent on locking its keys.
-
-The rest is kept for the commit, so that the request does not end with an unknown outcome.
-"""
 UNLOCKED_TRIES = 3
 """After this many conflicts, a transaction also locks the keys that it only reads, even if it saw none change."""
 BUSY_ATTEMPTS = 8
 """With this many attempts in progress, a coordinator forms larger groups, although their commits come later."""
-EXPIRY_BATCH_S = 0.1
-"""How long finished transactions are collected, so that the TTLs of their stored outcomes are set in one batch."""
 
 
 class TransactionService:
@@ -83,16 +71,11 @@ class TransactionService:
         self._context = services.context
         self._coordinator = coordinator
         self._now_s = services.context.clock.monotonic_s
-        self._running: set[int] = set()
-        """The ids of the transaction attempts that this node is currently coordinating."""
-        self._expiry_steps: list[tuple[bytes, TransactionStep]] = []
         self._batcher = WriteBatcher(services.tasks, self._run_batch, self._now_s)
         self._groups = OpenGroups(services, self._begin_group)
-        self._unanswered = 0
-        """The number of attempts that have not returned their outcome yet."""
         self._strategies = LockStrategyChooser()
-        self._checker = IntentChecker(services)
-        self.abandoned = AbandonedTransactions(services, self._runner, self._running)
+        self._attempts = Attempts(services, coordinator, self._strategies)
+        self.abandoned = AbandonedTransactions(services, self._attempts.runner, self._attempts.running)
         intent_waiters.check_intent = self.abandoned.check_intent
 
     async def execute(self, request: TransactionRequest) -> TransactionOutcome:
@@ -191,7 +174,7 @@ class TransactionService:
             return [replace(outcome, version=None) if position in batch.results else None for position in positions]
         if not isinstance(outcome, NodeOverloaded):
             return [None] * len(members)  # The failure may concern the keys of only some members.
-        if batch.with_record or self._now_s() >= _lock_deadline_s(combined):
+        if batch.with_record or self._now_s() >= combined.lock_deadline_s:
             return [None if position in batch.with_record else BUSY for position in positions]
         return [outcome] * len(members)
 
@@ -200,7 +183,7 @@ class TransactionService:
         request = pending.request
         conflicts = 0
         unlocked_keys = request.read_only_keys()
-        while self._now_s() < _lock_deadline_s(pending):
+        while self._now_s() < pending.lock_deadline_s:
             locked_keys = dict(request.operations).keys() - unlocked_keys
             strategy = self._strategies.choose(locked_keys, conflicts, is_batch=batch is not None)
             if strategy is LockStrategy.WITH_PRIORITY and not self._can_use_priority(request):
@@ -209,7 +192,7 @@ class TransactionService:
                 return unavailable
             member = None
             if not conflicts and strategy is LockStrategy.AT_ONCE and self._may_join_group(pending, locked_keys):
-                member = self._groups.join(pending, is_busy=self._unanswered >= BUSY_ATTEMPTS)
+                member = self._groups.join(pending, is_busy=self._attempts.unanswered >= BUSY_ATTEMPTS)
             if member is not None:
                 attempt, runner = member.group.attempt, self._runner_of(pending, is_first=True)
                 request.record_keys.append(attempt.record_key)
@@ -218,12 +201,12 @@ class TransactionService:
                 attempt, runner = self._new_attempt(pending, strategy, is_first=not conflicts)
             txn = self._new_transaction(request, batch, attempt, runner, member)
             check_locally = None if conflicts or member else partial(runner.check_locally, pending.record_key)
-            outcome = await self._run_attempt(txn, runner, pending, strategy, unlocked_keys, check_locally, member)
+            outcome = await self._attempts.run(txn, runner, pending, strategy, unlocked_keys, check_locally, member)
             if txn.late_unlocks:
                 # Send the unlocks before the response, or the caller's next transaction could overtake them and fail.
                 await asyncio.sleep(0)
             if isinstance(outcome, ReplicasUnavailable) and (conflicts or pending.has_waited):
-                is_late = self._now_s() >= _lock_deadline_s(pending)
+                is_late = self._now_s() >= pending.lock_deadline_s
                 return BUSY if is_late and self._services.are_all_members_up() else outcome
             if outcome != BUSY or (batch is not None and batch.with_record):
                 return outcome
@@ -255,7 +238,7 @@ class TransactionService:
         A member does not wait for a locked key, which is the fastest way to get a single contended one. Between distant
         sites, a member would lose its joint confirmation, and could wait for a round trip that only another one needs.
         """
-        if pending.record_key or not self._unanswered or self._context.peer_health.distances.far:
+        if pending.record_key or not self._attempts.unanswered or self._context.peer_health.distances.far:
             return False
         return len(locked_keys) > 1 or not pending.has_waited
 
@@ -289,73 +272,12 @@ class TransactionService:
         return TxnAttempt(record_key, number, self._services.node_id, began_ms), runner
 
     def _runner_of(self, pending: PendingTransaction, *, is_first: bool) -> StepRunner:
-        runner = self._runner(pending.deadline_s, pending.created_ms)
-        runner.lock_deadline_s = _lock_deadline_s(pending)
+        runner = self._attempts.runner(pending.deadline_s, pending.created_ms)
+        runner.lock_deadline_s = pending.lock_deadline_s
         runner.needed = pending.request.needed
         runner.above = pending.request.above
         runner.trusts_own_replica = is_first
         return runner
-
-    async def _run_attempt(
-        self,
-        txn: transaction.Transaction,
-        runner: StepRunner,
-        pending: PendingTransaction,
-        strategy: LockStrategy,
-        unlocked_keys: Set[bytes],
-        check_locally: transaction.CheckLocally | None,
-        member: GroupMember | None,
-    ) -> TransactionOutcome:
-        """Run one attempt of a transaction with the given lock strategy. Return BUSY if the attempt hit a conflict."""
-        request = pending.request
-        self._running.add(txn.attempt.number)
-        self._unanswered += 1
-        try:
-            if txn.attempt.has_priority:
-                with self._strategies.mark_contested(dict(request.operations).keys() - unlocked_keys):
-                    return await self._run_with_priority(txn, _lock_deadline_s(pending), unlocked_keys)
-            return await txn.run(
-                in_order=strategy is LockStrategy.IN_ORDER,
-                unlocked_keys=unlocked_keys,
-                may_unlock_later=request.needed <= txn.majority,
-                check_locally=check_locally,
-            )
-        finally:
-            self._unanswered -= 1
-            if txn.late_unlocks:
-                runner.begin(txn.late_unlocks, partial(self._on_unlocked, txn, member))
-            else:
-                self._on_attempt_ended(txn, member)
-
-    def _on_unlocked(
-        self, txn: transaction.Transaction, member: GroupMember | None, outcomes: Sequence[ChangeOutcome]
-    ) -> None:
-        txn.finish(outcomes)
-        self._on_attempt_ended(txn, member)
-
-    def _on_attempt_ended(self, txn: transaction.Transaction, member: GroupMember | None) -> None:
-        if member is None or member.end():
-            self._running.discard(txn.attempt.number)
-        if txn.may_expire_record and (member is None or member.group.on_unlocked()):
-            self._allow_expiry(txn.attempt)
-
-    async def _run_with_priority(
-        self, txn: transaction.Transaction, lock_deadline_s: float, unlocked_keys: Set[bytes]
-    ) -> TransactionOutcome:
-        """Run a transaction attempt while holding the cluster-wide lock that gives it priority over other transactions.
-
-        The wait for that lock ends at `lock_deadline_s`. The lock is an ordinary locked key, so it is freed in the
-        usual way if its coordinator fails.
-        """
-        runner = self._runner(lock_deadline_s)
-        (outcome,) = await runner.propose([(PRIORITY_LOCK_KEY, WriteIntent(txn.attempt, (), waits=True))])
-        if isinstance(outcome, NodeOverloaded):
-            return outcome
-        intent = intent_of(outcome.record) if isinstance(outcome, ReadBackResult) else None
-        has_lock = intent is not None and intent.attempt == txn.attempt
-        result = await txn.run(in_order=False, unlocked_keys=unlocked_keys) if has_lock else BUSY
-        runner.submit_in_background([(PRIORITY_LOCK_KEY, ResolveIntent(txn.attempt))])
-        return result
 
     def _with_record(self, request: TransactionRequest, deadline_s: float) -> PendingTransaction:
         """Choose the internal key that stores a transaction's outcome. All retries of the request get the same key."""
@@ -399,25 +321,3 @@ class TransactionService:
                     return request.disk_full(RECORD_NEEDS_SPACE, self._services.absent_members_advice())
                 return ReplicasUnavailable(needed, reachable, topology.names(alive))
         return None
-
-    def _runner(self, deadline_s: float, created_ms: int = 0) -> StepRunner:
-        return StepRunner(self._services, self._coordinator, self._checker, deadline_s, created_ms)
-
-    def _allow_expiry(self, attempt: TxnAttempt) -> None:
-        """Let the stored outcome of a finished transaction expire.
-
-        These updates are collected and written in batches.
-        """
-        if not self._expiry_steps:
-            self._services.tasks.spawn(self._submit_expiry_steps(), "let transaction records expire")
-        self._expiry_steps.append((attempt.record_key, AllowExpiry(attempt.number)))
-
-    async def _submit_expiry_steps(self) -> None:
-        await asyncio.sleep(EXPIRY_BATCH_S)
-        steps, self._expiry_steps = self._expiry_steps, []
-        self._runner(0).submit_in_background(steps)
-
-
-def _lock_deadline_s(pending: PendingTransaction) -> float:
-    """Return the time by which a transaction must have locked all its keys."""
-    return pending.deadline_s - (1 - LOCKING_SHARE) * pending.request.timeout_s
