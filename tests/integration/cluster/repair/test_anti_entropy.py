@@ -25,6 +25,7 @@ from kvstore.cluster.protocol.messages.replication import (
     AcceptMany,
     DigestRead,
     Forward,
+    ForwardBatches,
     PeerReply,
     PeerRequest,
     Prepare,
@@ -169,7 +170,7 @@ async def test_weak_record_is_repaired_past_an_idle_promise_without_a_paxos_roun
     recorded = record_requests_with_source(cluster)
     await until(partial(all_hold, cluster, records), 20)
     assert all(stored == record for key, record in records.items() for stored in records_on_disk(cluster, key))
-    assert count_by_type(recorded, Prepare, Forward) == {}
+    assert count_by_type(recorded, Prepare, Forward, ForwardBatches) == {}
     assert any(isinstance(request, Accept) and request.yielding for _, _, request in recorded), (
         "the first accept must yield"
     )
@@ -234,7 +235,12 @@ async def test_weak_record_blocked_by_a_promise_is_merged_before_the_read_back()
         await cluster.send(node_id, Prepare(key, new_record(cluster).ballot))
     recorded = record_requests_with_source(cluster)
     await until(partial(all_hold, cluster, {key: record}), 20)
-    changes = [request.change for source, _, request in recorded if isinstance(request, Forward) and source == 0]
+    changes = []
+    for request in [request for source, _, request in recorded if source == 0]:
+        if isinstance(request, ForwardBatches):
+            changes += [change for batch in request.batches for _, change in batch.changes]
+        elif isinstance(request, Forward):
+            changes.append(request.change)
     assert changes[:2] == [Merge(record), FORCED_READ_BACK]
 
 
@@ -583,7 +589,7 @@ async def test_tombstone_below_the_gc_watermark_is_not_sent_and_the_watermark_sp
     assert all(node.watermarks.gc_watermarks.get(partition) == tombstone.ballot for node in cluster.nodes)
     await asyncio.sleep(SEVERAL_ROUNDS_S)
     assert records_on_disk(cluster, b"key") == [None, None, None]
-    assert count_by_type(recorded, Accept, Prepare, Forward) == {}
+    assert count_by_type(recorded, Accept, Prepare, Forward, ForwardBatches) == {}
     assert len({node.trees.root(partition) for node in cluster.nodes}) == 1
 
 
@@ -603,7 +609,7 @@ async def test_tombstone_that_cannot_be_purged_yet_is_not_copied_back(lagging: i
     await asyncio.sleep(3 * SEVERAL_ROUNDS_S)
     assert records_on_disk(cluster, b"key").count(None) == 2
     assert count_by_type(recorded, CompareEntries), "the difference must have been found"
-    assert count_by_type(recorded, Accept, Prepare, Forward) == {}
+    assert count_by_type(recorded, Accept, Prepare, Forward, ForwardBatches) == {}
     assert all(node.watermarks.gc_watermarks.get(partition) == tombstone.ballot for node in cluster.nodes)
     assert cluster.nodes[lagging].anti_entropy.stats.sync_status() == (8, 0, 0), (
         "the tombstone does not count as differing"
