@@ -123,9 +123,9 @@ class FastPathRules:
     def may_share_prepare(self, key: bytes, change: Change | Compute) -> bool:
         """Return True if a write that depends on the stored value can share its Paxos prepare message with other keys.
 
-        The shared prepare must be likely to succeed, and its ballot must be high enough for the write.
+        A put with a request id depends on the stored request log. The shared prepare must be likely to succeed.
         """
-        if (state := self._replica.peek_or_new(key)) is None or type(change) is Merge or is_unconditional_put(change):
+        if (state := self._replica.peek_or_new(key)) is None or type(change) is Merge:
             return False
         if type(change) is ReadBack:  # A reader usually asks for a read-back because the key's replicas differ.
             return change == READ_BACK and state.record is None

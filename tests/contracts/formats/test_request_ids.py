@@ -8,8 +8,9 @@ from msgspec import msgpack
 from kvstore.api.idempotency import request_ids
 from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult, SetAction
-from kvstore.cluster.model.requests import Unknown
+from kvstore.cluster.model.requests import ALWAYS, Unknown
 from kvstore.cluster.protocol.writes.retries import logged_outcome
+from kvstore.server.http.idempotency.uuids import put_checksum
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.record import Record
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
@@ -59,3 +60,9 @@ def test_pinned_dated_idempotency_key_of_a_transaction() -> None:
     assert request_ids.with_creation_time(key[:40], 1_800_000_000_000) == key
     assert request_ids.creation_time_of(key) == 1_800_000_000_000
     assert request_ids.creation_time_of(key[:40]) == request_ids.creation_time_of(key[:44] + "1") == 0
+
+
+def test_request_id_and_checksum_of_a_uuid_do_not_change() -> None:
+    checksum = put_checksum(b"v", "text/plain", ALWAYS, None, 1_000)
+    expected = RequestId(0x4DEF0123456789AB, 0x1A3185C5000ABC, 1_799_999_999_950, 0, 2360104541)
+    assert request_ids.from_uuid7("01a3185c-5000-7abc-8def-0123456789ab", checksum) == expected

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from random import Random
 from types import SimpleNamespace
 
+from kvstore.api.idempotency.request_ids import from_uuid7
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.model.changes import PutChange, is_unconditional_put
 from kvstore.cluster.model.operations import AddAction, AtomicOperation, OperationResult, SetAction
@@ -33,6 +34,7 @@ from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.storage.ballot import EPOCH_MS, NONE, unix_ms_of
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.request_log import RequestId
+from tests.support.uuids import uuid7
 
 KEY = b"k"
 NODE_IDS = (0, 1, 2)
@@ -58,6 +60,8 @@ class RequestLogOptions:
     timeout: float = 0.1
     restart: float = 0.05
     purge: float = 0.0
+    uuid_ages_ms: tuple[int, ...] = ()
+    """If given, request ids are version 7 UUIDs from clocks that are this far behind."""
     lend: float = 0.0
     """If not zero, node 1 is first in the shared order, and borrows requests from node 0."""
 
@@ -300,6 +304,9 @@ class RequestLogModel:
             return
         source = self.random.choice(self.nodes)
         request = self.random.choice(self.clients).issue(source.wall_ms())
+        if ages_ms := self.options.uuid_ages_ms:
+            unix_ms = source.wall_ms() - self.random.choice(ages_ms)
+            request = from_uuid7(uuid7(unix_ms=unix_ms, random_bits=len(self.writes)), 0)
         conditions = {
             "create": Condition(ConditionKind.IF_ABSENT),
             "swap": Condition(ConditionKind.IF_VERSION, source.state.version or 1),
@@ -398,7 +405,8 @@ class RequestLogModel:
         change = attempt.change
         request = attempt.change.request_id
         outcome = retries.logged_outcome(committed, request, ())
-        self.clients[request.client].unfinished.discard(request.number)
+        if not self.options.uuid_ages_ms:
+            self.clients[request.client].unfinished.discard(request.number)
         if not isinstance(outcome, WriteOk | OperationResult):
             self._refused.add(request)
             self.counts["refusals"] += 1
@@ -424,6 +432,9 @@ PRESETS = {
     "request logs, conditions": RequestLogOptions(kinds=("create", "delete", "swap"), loss=0.25, timeout=0.5),
     "request logs, trimmed": RequestLogOptions(pauses_ms=(1, 30, 61_000, 601_000)),
     "request logs, purged": RequestLogOptions(kinds=("delete", "delete", "incr", "create"), retry=1, purge=1),
+    "request logs, UUIDs": RequestLogOptions(
+        pauses_ms=(1, 5, 30, 300, 61_000), purge=0.3, uuid_ages_ms=(-50, -50, 0, 200, 900, 70_000)
+    ),
 }
 
 

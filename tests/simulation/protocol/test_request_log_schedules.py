@@ -19,7 +19,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.request_log import RequestLog, inherit_requests
 from tests.simulation.protocol.request_log_model import PRESETS, RequestLogModel, RequestLogNode, is_correct
 
-ALL, PUTS, LENT, CONDITIONS, TRIMMED, PURGED = PRESETS.values()
+ALL, PUTS, LENT, CONDITIONS, TRIMMED, PURGED, UUIDS = PRESETS.values()
 SEEDS = 100
 MUTANT_SEEDS = 3_000
 
@@ -101,6 +101,7 @@ MUTANTS = {
     "a timeout after an accept is not applied": (CONDITIONS, [(Proposer, "_accept", accept_without_noting)]),
     "a finished request counts as new": (ALL, [(retries, "look_up", ignore_finished_below)]),
     "a trimmed request counts as new": (TRIMMED, [(retries, "is_forgotten", lambda *_: False)]),
+    "a trimmed UUID counts as new": (UUIDS, [(retries, "is_forgotten", lambda *_: False)]),
     "the floor is ignored": (
         PURGED,
         [(retries, "look_up", lambda base, request, watermark=NONE: look_up(base, request))],
