@@ -35,6 +35,7 @@ def all_steps(options: argparse.Namespace) -> Iterator[Step]:
     simulator = "tests.simulation.campaign --first {first} --seeds {count}"
     yield from _seeds("liveness seeds", f"{simulator} --liveness", options.seeds // 5)
     yield from _seeds("mirror seeds", f"{simulator} --mirrors", options.seeds // 5)
+    yield from _seeds("group seeds", f"{simulator} --groups", options.seeds // 5)
     yield from _seeds("simulator seeds", simulator, options.seeds)
 
 

@@ -36,7 +36,8 @@ class GroupClient(TransactionClient):
         comparison = AtomicOperation(None, equals=b"no line" if self.random.random() < FAILING_SHARE else None)
         await self.execute(host, [(first, append), (pair[1], append), (self.random.choice(pair), comparison)])
 
-    async def read_all_pairs(self, timeout_s: float) -> None:
+    async def read_all_pairs(self, timeout_s: float, host: int | None = None) -> None:
+        host = self.node() if host is None else host
         for pair in PAIRS:
-            if not isinstance(result := await self.execute(self.node(), reads_of(pair), timeout_s), TxnApplied):
-                raise Violation(f"The final read of {pair} failed: {result}")
+            if not isinstance(result := await self.execute(host, reads_of(pair), timeout_s), TxnApplied):
+                raise Violation(f"The read of {pair} failed: {result}")

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, replace
+from functools import partial
 
 import pytest
 
 from kvstore.cluster.transactions.group import Group
 from tests.simulation.coordinator_failures import QUIET
+from tests.simulation.group_scenarios import pause_at_commit
 from tests.simulation.loop import Lifetime, current_lifetime
 from tests.simulation.machine import Machine
 from tests.simulation.options import draw_group_options
@@ -71,6 +73,11 @@ def count_kinds(groups: dict[Group, Members]) -> Counter[str]:
 def test_group_commits_without_its_failed_members(groups: dict[Group, Members]) -> None:
     run_seed(0, replace(QUIET, group_clients=1, duration_s=0.5, think_s=0.2))
     assert count_kinds(groups)["committed without a member"] > 0
+
+
+@pytest.mark.parametrize("is_commit_sent", [False, True])
+def test_members_stay_atomic_if_their_coordinator_pauses_at_the_commit(is_commit_sent: bool) -> None:
+    run_seed(1, QUIET, script=partial(pause_at_commit, is_commit_sent=is_commit_sent))
 
 
 @pytest.mark.extended
