@@ -88,7 +88,7 @@ class NodeSelector:
             self._refreshing.join()
         path, _, query = target.partition("?")
         route = route_of(method, path, dict(parse_qsl(query)), headers, waits=waits)
-        return None if route is None or self._table is None else self._table.endpoint_for(route)
+        return None if route is None or self._table is None else self._table.endpoint_for(route, is_busy=True)
 
     def _refresh(self) -> None:
         fetches = [gevent.spawn(self._fetch_overview, node) for node in self._addresses]

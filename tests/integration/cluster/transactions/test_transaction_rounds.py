@@ -90,6 +90,8 @@ async def test_unlock_is_sent_before_the_response() -> None:
 async def test_first_attempt_with_a_dated_key_commits_without_a_prepare_and_its_retries_are_replayed() -> None:
     cluster, keys = await with_two_keys()
     await asyncio.sleep(2)  # A node that has just started may have lent its requests before.
+    await put_all(cluster, keys, b"old")
+    await asyncio.sleep(ROUND_TRIP_S)
     owner = cluster.nodes[cluster.nodes[0].services.topology().replicas_of(keys[0])[0]]
     key = TxnIdempotencyKey(b"id", b"", True, created_ms=owner.ballots.latest_ms())
     request = TransactionRequest([(key, AtomicOperation(AppendAction(b"+", "", 9))) for key in keys], 2, 5.0, key)
