@@ -133,6 +133,14 @@ async def test_clock_that_is_ahead_delays_its_own_write_and_moves_no_version_ahe
         assert unix_ms_of(parse_version(response.json["version"])) <= node.view.cluster_time_ms()
 
 
+@pytest.mark.extended
+async def test_writes_that_wait_for_their_time_do_not_crowd_out_others(node):
+    waiting = [asyncio.create_task(send(node, "POST /v1/incr/n?timeout=30s", uuid7(4_000))) for _ in range(90)]
+    await wait_until(lambda: node.server._dispatcher.in_flight == len(waiting))
+    assert (await send(node, "POST /v1/incr/n", uuid7())).json["value"] == 1
+    assert sorted([(await each).json["value"] for each in waiting]) == list(range(2, 92))
+
+
 async def test_retry_that_a_busy_key_has_forgotten_is_not_applied_again(node):
     early = uuid7(-30_000)
     assert (await send(node, "POST /v1/incr/n", early)).json["value"] == 1
