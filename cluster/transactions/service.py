@@ -50,9 +50,12 @@ from kvstore.cluster.transactions.priority_lock import PRIORITY_LOCK_KEY, LockSt
 from kvstore.cluster.transactions.steps import RETRY_DELAY_S, StepRunner
 from kvstore.cluster.transactions.write_batcher import WriteBatcher, can_be_batched
 from kvstore.storage.ballot import NONE, ballot_of
+from kvstore.storage.record import is_intent
 
 UNLOCKED_TRIES = 3
 """After this many conflicts, a transaction also locks the keys that it only reads, even if it saw none change."""
+CONTENDED_SHARE = 0.125
+"""With more queued transactions than this for each running one, keys are likely to be locked by other nodes too."""
 BUSY_ATTEMPTS = 8
 """With this many attempts in progress, a coordinator forms larger groups, although their commits come later."""
 
@@ -240,7 +243,12 @@ class TransactionService:
         """
         if pending.record_key or not self._attempts.unanswered or self._context.peer_health.distances.far:
             return False
-        return len(locked_keys) > 1 or not pending.has_waited
+        if len(locked_keys) > 1:
+            return True
+        if pending.has_waited or self._batcher.waiting_count > CONTENDED_SHARE * self._attempts.unanswered:
+            return False
+        state = self._services.replica.peek(min(locked_keys))
+        return state is None or not is_intent(state.record)
 
     def _begin_group(self, first: PendingTransaction) -> tuple[TxnAttempt, StepRunner]:
         pending = self._with_new_record(first.request, first.deadline_s)

@@ -78,6 +78,10 @@ class WriteBatcher:
         self._waiting: dict[object, _Member] = {}
         self._waiting_keys = Counter[bytes]()
 
+    @property
+    def waiting_count(self) -> int:
+        return len(self._waiting)
+
     async def submit(self, pending: PendingTransaction) -> TransactionOutcome | None:
         """Run a transaction in the next batch for its keys. Return None if it was not applied and must run alone."""
         request = pending.request

@@ -60,11 +60,29 @@ async def test_members_share_a_record_that_leaves_out_the_failing_one() -> None:
 async def test_member_that_meets_a_locked_key_runs_alone_afterwards() -> None:
     cluster = await form_cluster()
     requests = pairs(3)
-    other = asyncio.ensure_future(cluster.nodes[1].transactions.execute(appending(b"b1", b"c")))
-    await run_as_group(cluster, requests)
-    await other
-    assert requests[0].record_keys == requests[2].record_keys
+    submit = cluster.nodes[0].coordinator.submit
+    unlocks = hold_back(cluster, ResolveIntent)
+    await run_all(cluster, [appending(b"b1", b"c")])
+    cluster.nodes[0].coordinator.submit = submit
+    asyncio.get_running_loop().call_later(0.1, submit, unlocks[0], (0, 1))
+    await run_all(cluster, [appending(b"first", b"second"), *requests], node=1)
+    assert requests[0].record_keys == requests[2].record_keys == requests[1].record_keys[:1]
+    assert len(requests[1].record_keys) == 2
     assert await values_of(cluster, requests) == [b"x", b"x", b"x", b"xx", b"x", b"x"]
+
+
+async def test_transaction_waits_alone_for_its_only_key_if_that_is_locked() -> None:
+    cluster = await form_cluster()
+    commits = hold_back(cluster, CommitOrAbort)
+    holder = asyncio.ensure_future(run_all(cluster, [appending(b"a", b"b")]))
+    await until(lambda: commits)
+    del cluster.nodes[0].coordinator.submit
+    cluster.nodes[0].coordinator.submit(commits[0])
+    requests = [appending(b"first", b"second"), appending(b"a", b"a"), appending(b"c", b"c"), appending(b"d", b"d")]
+    await run_all(cluster, requests, node=1)
+    await holder
+    assert requests[2].record_keys == requests[3].record_keys
+    assert set(requests[1].record_keys).isdisjoint(requests[2].record_keys)
 
 
 async def test_transaction_that_reads_a_key_of_a_member_does_not_join() -> None:
