@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any
@@ -11,16 +12,18 @@ from urllib.parse import quote
 import aiohttp
 
 from kvstore.cluster.model.locks.state import lock_key
-from kvstore.cluster.model.placement import replica_set
 from kvstore.storage.keyspace import partition_of
 from tests.support.cluster_harness import READY_TIMEOUT_S, ClusterHarness, WaitTimeout
+from tests.support.http_client import Client
 
 PARTITIONS = 64
 
 
 def lock_managers_of(cluster: ClusterHarness, lock: str) -> tuple[str, ...]:
     """Return the lock's preference list. The first live node in the list is the lock manager."""
-    return replica_set(partition_of(lock_key(lock), PARTITIONS), dict.fromkeys(cluster.names, ""), 3)
+    with closing(Client(cluster.http_address("n1"))) as client:
+        partitions = client.call("GET", "/v1/cluster/homes").json()["partitions"]
+    return tuple(partitions[partition_of(lock_key(lock), len(partitions))]["replicas"])
 
 
 async def until(condition: Any, what: str) -> None:

@@ -4,7 +4,8 @@ The shared order gives each replica set one primary (model/shared_order.py). The
 partition, and applies in two cases:
 
 - The upgrade gate is closed. The previous release knows only the stored order.
-- This node or a live peer has a member at a distant site. Every site is then the primary for some keys.
+- Two live members report a member at a distant site. Every site is then the primary for some keys. Distance is mutual,
+  whereas a node that starts on a busy machine can take its peers for distant.
 
 Nodes learn of a change at slightly different times. So that a key does not get two primaries meanwhile, a node first
 has its peers pause and finish their proposals. As with every handoff, the waits are short and safety needs none.
@@ -46,15 +47,14 @@ class OrderSwitch:
         self.is_shared = False
         """True while this node uses the shared order."""
         self._is_switching = False
-        self._peers_with_far_member: set[int] = set()
+        self._reports_far_member: dict[int, bool] = {}
 
     @property
     def has_far_member(self) -> bool:
         return not self._services.topology().by_node_id.keys().isdisjoint(self._peer_health.distances.far)
 
     def on_heartbeat(self, heartbeat: Heartbeat) -> None:
-        peers = self._peers_with_far_member
-        (peers.add if heartbeat.has_far_member else peers.discard)(heartbeat.node_id)
+        self._reports_far_member[heartbeat.node_id] = heartbeat.has_far_member
         self.leases.on_heartbeat(heartbeat.node_id, heartbeat.ownership_lease, heartbeat.asks_for_lease)
         self.check()
 
@@ -85,8 +85,8 @@ class OrderSwitch:
 
     def _should_share(self) -> bool:
         is_alive = self._services.context.transport.is_alive
-        is_distant = self.has_far_member or any(map(is_alive, self._peers_with_far_member))
-        return self._services.gate.is_open and not is_distant
+        reports = [self.has_far_member, *(far for peer, far in self._reports_far_member.items() if is_alive(peer))]
+        return self._services.gate.is_open and sum(reports) < min(2, len(reports))
 
     async def _switch_with_peers(self) -> None:
         services = self._services

@@ -181,8 +181,9 @@ def test_paused_node_blocks_no_request(cluster3: ClusterHarness, clients: dict[s
 @pytest.mark.extended
 @pytest.mark.alone
 async def test_paused_node_does_not_delay_lock_waiters(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
-    """All waiters have been waiting at n1 for some seconds when it is paused, and n1 manages half of the locks."""
-    names = [f"{manager}/{number}" for manager in ("n1", "n2") for number in locks_managed_by(cluster3, manager)]
+    """All waiters have been waiting at n1 for some seconds when it is paused, and n1 manages the locks."""
+    names = [f"paused/{number}" for number in range(6)]
+    assert {lock_managers_of(cluster3, name)[0] for name in names} == {"n1"}
     async with AsyncExitStack() as stack:
         holder_client = await stack.enter_async_context(kvstore.connect_async(f"http://{cluster3.http_address('n2')}"))
         held = [holder_client.lock(name, ttl=60) for name in names]
@@ -203,11 +204,6 @@ async def test_paused_node_does_not_delay_lock_waiters(cluster3: ClusterHarness,
         cluster3.resume("n1")
         assert statistics.median(took_s) < 1, took_s
     wait_all_alive(clients)
-
-
-def locks_managed_by(cluster: ClusterHarness, manager: str) -> list[int]:
-    """Return three numbers N such that the given node manages the lock "NODE/N"."""
-    return [number for number in range(100) if lock_managers_of(cluster, f"{manager}/{number}")[0] == manager][:3]
 
 
 def alive_nodes(client: Client) -> set[str]:

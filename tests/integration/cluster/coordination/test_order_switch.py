@@ -1,13 +1,14 @@
 """Tests which order of preference the nodes use, the switch between the two, and the ownership of request ids."""
 
 import asyncio
+from random import Random
 
 import pytest
 
 from kvstore.cluster.coordination.writing.ownership_lease import ASK_MS
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
-from kvstore.cluster.protocol.messages.replication import Accept
+from kvstore.cluster.protocol.messages.replication import Accept, Prepare
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_PROTOCOL
 from tests.support.in_process_cluster import MANY_KEYS, Cluster, Delivery, form_cluster, until
 
@@ -46,9 +47,12 @@ async def test_replica_set_has_one_primary_only_while_all_members_are_upgraded()
         assert primaries(cluster) == expected
 
 
-async def test_all_nodes_spread_the_primaries_if_one_has_a_distant_member() -> None:
+async def test_all_nodes_spread_the_primaries_once_two_report_a_distant_member() -> None:
     cluster = await form_cluster()
     cluster.network.add_rule(Delivery.DELIVERED, source=1, target=2, reply_delay_s=0.06)
+    await asyncio.sleep(4)
+    assert primaries(cluster) == [0] * 8
+    cluster.network.add_rule(Delivery.DELIVERED, source=2, target=1, reply_delay_s=0.06)
     await asyncio.sleep(4)
     assert primaries(cluster) == stored_primaries(cluster)
 
@@ -57,26 +61,30 @@ async def test_all_nodes_spread_the_primaries_if_one_has_a_distant_member() -> N
 @pytest.mark.parametrize("to_shared_order", [False, True])
 async def test_no_write_fails_although_the_nodes_switch_at_different_times(first: int, to_shared_order: bool) -> None:
     cluster = await form_cluster()
+    for node in cluster.nodes:
+        node.peer_health.distances.record = lambda *_: None
+    cluster.nodes[(first + 2) % 3].peer_health.distances.far[first] = 0.02
     distances = cluster.nodes[first].peer_health.distances
-    distances.record = lambda *_: None
     if to_shared_order:
         distances.far[(first + 1) % 3] = 0.02
     await asyncio.sleep(5)
-    cluster.network.add_rule(Delivery.DELIVERED, Accept, reply_delay_s=0.005)
+    cluster.network.add_rule(Delivery.DELIVERED, Prepare, Accept, reply_delay_s=0.005)
+    for source in range(3):  # A refused accept has an unknown outcome only if some replica may have granted it.
+        cluster.network.add_rule(Delivery.REPLY_LOST, Accept, source=source, target=(source + 1) % 3)
     cluster.network.add_rule(Delivery.SILENT, Heartbeat, source=first, target=(first + 1) % 3)
-    cluster.nodes[(first + 1) % 3].peer_health.distances.record = lambda *_: None
     outcomes = []
+    random = Random(first)
 
     async def write(via: int, key: bytes) -> None:
         while any(node.order_switch.is_shared != to_shared_order for node in cluster.nodes):
             outcomes.append(await cluster.put(via, key, b"value"))
-            await asyncio.sleep(0.004)
+            await asyncio.sleep(random.uniform(0.001, 0.01))
 
     writers = asyncio.gather(*(write(via, key) for via in range(3) for key in KEYS[:5]))
     await asyncio.sleep(0.02)
     distances.far = {} if to_shared_order else {(first + 1) % 3: 0.02}
     cluster.nodes[first].order_switch.check()
-    await asyncio.sleep(0.05)
+    await asyncio.sleep(0.15)
     cluster.network.heal()
     await asyncio.wait_for(writers, 1)
     assert {type(outcome) for outcome in outcomes} == {WriteOk}

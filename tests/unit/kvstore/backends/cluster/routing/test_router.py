@@ -13,6 +13,7 @@ from kvstore.backends.cluster.routing.router import (
     REFRESH_INTERVAL_S,
     REFRESH_JITTER,
     REFRESH_RETRY_S,
+    SPREAD_S,
     Router,
 )
 from kvstore.cluster.membership.topology import initial_topology
@@ -103,6 +104,21 @@ async def test_router_queries_each_endpoint_once_and_then_routes_to_primaries() 
     assert sorted(cluster.queried) == list(NAMES)
     for name in NAMES:
         assert {cluster.route(key) for key in cluster.keys_of(name)} == {name}
+
+
+async def test_writes_are_spread_for_a_while_after_the_primary_has_reported_that_it_is_busy() -> None:
+    cluster = FakeCluster()
+    for name in NAMES:
+        shared = overview(THREE_NODES, name, frozenset(range(3)), shared_orders=[[0, 1, 2]])
+        cluster.overrides[name] = msgspec.json.encode(shared)
+    await cluster.warm_up()
+    route = Destination(cluster.keys_of("n3")[0], to_primary=True, may_spread=True)
+
+    assert cluster.router.first_endpoint(route) == "http://n1"
+    cluster.router.note_response("http://n1", {"KV-Busy": "1"})
+    assert cluster.router.first_endpoint(route) == "http://n3"
+    await asyncio.sleep(SPREAD_S + 0.01)
+    assert cluster.router.first_endpoint(route) == "http://n1"
 
 
 async def test_reads_are_not_routed_and_cause_no_refresh_if_every_node_is_a_replica() -> None:
