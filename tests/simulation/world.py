@@ -156,7 +156,7 @@ class SimulatedWorld:
     def preference_list(self, key: bytes) -> tuple[int, ...]:
         """Return the key's replicas in the order of preference on which upgraded members settle."""
         node_ids = self.topology.replicas_of(key)
-        return node_ids if 2 * self.options.delay_s > FAR_S else self.topology.shared_order[node_ids]
+        return node_ids if 2 * self.options.delay_s >= FAR_S else self.topology.shared_order[node_ids]
 
     def machine_of(self, node_id: int) -> Machine:
         """Return the machine of the current or removed member with this node id."""
