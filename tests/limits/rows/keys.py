@@ -13,6 +13,7 @@ from kvstore.errors import KvstoreError
 from tests.limits.meter import MIB
 from tests.limits.servers import PATIENT, error_of, kept, one_request, unique
 from tests.limits.table import limit_row
+from tests.support.uuids import uuid7
 
 API = "kvstore/api/limits.py"
 MALFORMED = "kvstore/server/http/parsing/malformed.py"
@@ -166,6 +167,13 @@ ROWS = [
         "kvstore/backends/arguments.py:IDEMPOTENCY_KEY_CHARACTERS_MAX",
         one_request(lambda n: put(headers={"Idempotency-Key": unique().ljust(n, "i")})),
         "Invalid Idempotency-Key",
+    ),
+    limit_row(
+        "kvstore/server/http/idempotency/uuids.py:AHEAD_MS_MAX",
+        one_request(lambda ms: put(f"idempotency=logged&{PATIENT}", {"Idempotency-Key": uuid7(ms)})),
+        "ahead of the cluster's clock, and nothing was written",
+        beyond=(10_000, 50_000),  # The UUID's lead shrinks while the request is on its way.
+        extended=True,
     ),
     limit_row("kvstore/api/headers/sessions.py:KEYS_MAX", session, "^kept 128$", beyond=(140,), extended=True),
     limit_row("kvstore/api/bodies/shared_calls.py:CALLS_MAX", calls, "Invalid number of calls"),
