@@ -33,7 +33,9 @@ def outcome_of(
             return outcome if isinstance(outcome, Conflict) else ReadBackResult(result.record, names)
         case Compute():
             return ComputeResult(result.record, isinstance(result, Chosen))
-        case WriteIntent() | ResolveIntent() | CommitOrAbort() | AllowExpiry() | ReadBack():
+        case ResolveIntent():  # The coordinator needs only the ballot and the replicas.
+            return ReadBackResult(result.record and result.record.without_value(), names)
+        case WriteIntent() | CommitOrAbort() | AllowExpiry() | ReadBack():
             return ReadBackResult(result.record, names)
         case PutChange() | Merge() if isinstance(result, Chosen):
             return WriteOk(result.record.version, len(names), names)

@@ -6,6 +6,7 @@ import asyncio
 from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level
@@ -241,3 +242,17 @@ async def test_transaction_with_a_slow_coordinator_is_aborted_only_when_a_reques
     assert cluster.nodes[1].transactions.abandoned.resolved == 0
     assert (await cluster.get(1, remote_key, timeout_s=2.0)).record.value == b"old"
     writing.cancel()
+
+
+async def test_reply_to_an_unlock_has_the_ballot_but_not_the_value() -> None:
+    cluster, keys = await with_two_keys()
+    held = hold_back(cluster, ResolveIntent)
+    assert isinstance(await write_new(cluster, keys), TxnCompleted)
+    del cluster.nodes[0].coordinator.submit
+    unlock = replace(held[0], on_outcomes=(outcomes := []).extend)
+    cluster.nodes[0].coordinator.submit(unlock, range(len(keys)))
+    await until(lambda: len(outcomes) == len(keys))
+    for index, outcome in outcomes:
+        stored = (await cluster.get(0, keys[index])).record
+        assert stored.value == b"new"
+        assert (outcome.record.ballot, outcome.record.value) == (stored.ballot, None)
