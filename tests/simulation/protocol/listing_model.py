@@ -15,7 +15,7 @@ from random import Random
 from typing import Any
 
 from kvstore.cluster.protocol.reader import shared_ballot
-from tests.simulation.protocol.transaction_model import KEYS, ModelTransaction, has_serial_order
+from tests.simulation.protocol.transaction_model import ModelTransaction, has_serial_order
 
 MUTANTS = (
     "a replica votes although the range changed before its seal",
@@ -28,6 +28,7 @@ MUTANTS = (
     "a replica accepts a mark from an earlier epoch",
 )
 NO_SEAL, LATE_MARK, NO_PREIMAGES, NEWEST, IGNORES_INTENTS, SKIPS_EXPIRED, PURGES_PREIMAGES, IGNORES_EPOCHS = MUTANTS
+KEYS = (b"x", b"y")
 PLACEMENTS = ((0, 1, 2), (2, 3, 4))
 """The replicas in each epoch."""
 MAJORITY = 2
@@ -83,7 +84,7 @@ class ListingModel:
         while self.events:
             (index,) = random.choices(range(len(self.events)), [weight for weight, _ in self.events])
             self.events.pop(index)[1]()
-        return has_serial_order(self.calls)
+        return has_serial_order(self.calls, KEYS)
 
     # -- the network ---------------------------------------------------------------------------------------------
 
