@@ -74,21 +74,28 @@ async def commit_twice(world: SimulatedWorld) -> None:
 
 
 async def reconnect_the_replaced_node(world: SimulatedWorld) -> None:
-    """Replace n2 while it is cut off with writes in flight, and then let its writes reach n0. Use THREE_NODES."""
+    """Replace a primary while it is cut off with writes in flight, and then let them reach one other replica.
+
+    The remaining replica and the replacement then serve reads of those keys. Use THREE_NODES.
+    """
     operator = await _write_initial_values(world)
+    await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
     network = world.network
-    network.isolate(2)
-    late = asyncio.ensure_future(_write_all(operator, 2, "late"))
-    await world.wait_until(lambda: not world.machines[0].process.transport.is_alive(2), WITHIN_S, "n2 seems dead")
-    await operator.commit(0, [Replace("n2", "n3")])
-    await world.wait_until(lambda: "n2" not in world.topology.by_name, WITHIN_S, "n2 is replaced")
-    network.isolate(0)
-    network.heal(2, 0)
-    network.heal(0, 2)
+    primary, reached, reader = world.preference_list(b"k0")
+    name = world.machines[primary].name
+    network.isolate(primary)
+    late = asyncio.ensure_future(_write_all(operator, primary, "late"))
+    transport = world.machines[reached].process.transport
+    await world.wait_until(lambda: not transport.is_alive(primary), WITHIN_S, f"{name} seems dead")
+    await operator.commit(reached, [Replace(name, "n3")])
+    await world.wait_until(lambda: name not in world.topology.by_name, WITHIN_S, f"{name} is replaced")
+    network.isolate(reached)
+    network.heal(primary, reached)
+    network.heal(reached, primary)
     await late
     for key in sorted(world.history.by_key()):
-        await operator.read(key, 1, key)
-    world.machines[2].kill("it is not needed any more")
+        await operator.read(key, reader, key)
+    world.machines[primary].kill("it is not needed any more")
 
 
 async def displace_the_only_copy(world: SimulatedWorld) -> None:
