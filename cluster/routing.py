@@ -32,7 +32,7 @@ from kvstore.cluster.quotas.ledger import Charge
 from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.transactions.service import TransactionService
-from kvstore.cluster.write_path.batch import OnOutcomes, RunningWrites, report_single
+from kvstore.cluster.write_path.batch import OnOutcomes, RunningWrites
 from kvstore.storage.ballot import unix_ms_of
 
 Outcome = TypeVar("Outcome")
@@ -135,7 +135,7 @@ class RequestRouter:
         ):
             self._spawn(partial(self._write_in_steps, request, author), on_outcome, "write in several steps")
         else:
-            self._coordinator.begin_writes((request,), request.timeout_s, partial(report_single, on_outcome))
+            self._coordinator.begin_write(request, on_outcome)
 
     async def _confirm_and_write(self, request: WriteRequest, author: Author | None) -> WriteOutcome:
         left_s = await self._confirm_policies(request.key, request.needed, request.timeout_s)

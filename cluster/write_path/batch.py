@@ -64,7 +64,7 @@ class ChangeBatch(msgspec.Struct, eq=False):
     is_guarded: bool = False
     """True if this node's FenceGuard has passed the batch's only write."""
     is_gathered: bool = False
-    """True if the writes were submitted one by one and only forwarded together, so that each counts as a single write.
+    """True if the writes were submitted one by one and only batched later, so that each counts as a single write.
     Several of them may have the same key.
     """
 

@@ -99,7 +99,7 @@ class Forwarder:
                 if len(writes) + len(chunk) > WRITES_MAX:
                     self._send_together(primary, parts, writes)
                     writes, parts = [], []
-                parts.append(self._part_of(batch, chunk, is_gathered=False))
+                parts.append(self._part_of(batch, chunk, is_gathered=batch.is_gathered))
                 writes += zip(repeat(batch), chunk)
         if writes:
             self._send_together(primary, parts, writes)
@@ -119,13 +119,16 @@ class Forwarder:
     def _send_separately(
         self, primary: int, rejected_by: tuple[int, ...], batch: ChangeBatch, indexes: Sequence[int]
     ) -> None:
-        """Send the small puts of one batch in one message and each other write alone, as protocol 21 allows."""
+        """Send the small puts of one batch in one message and each other write alone, as protocol 21 allows.
+
+        The puts of a gathered batch go alone too, because that message would present them as one bulk request.
+        """
         if primary in self._gathered:
             self._send_gathered(primary)  # An earlier write of the same key must arrive first.
         changes: Sequence[Any] = batch.changes
         puts: list[int] = []
         for index in indexes:
-            if type(change := changes[index][1]) is PutChange and not _is_large(change):
+            if type(change := changes[index][1]) is PutChange and not (batch.is_gathered or _is_large(change)):
                 puts.append(index)
             else:
                 self._send_alone(primary, rejected_by, batch, index)
