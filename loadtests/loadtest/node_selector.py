@@ -70,7 +70,7 @@ class NodeSelector:
         now_s = self._now_s()
         first = user % len(self._addresses)
         nodes = [*self._addresses[first:], *self._addresses[:first]]
-        if best := self._routed_node(now_s, method, target, headers, waits):
+        if best := self._routed_node(now_s, user, method, target, headers, waits):
             nodes.insert(0, best)
         return min(nodes, key=lambda node: max(self._avoid_until_s[node], now_s))
 
@@ -79,7 +79,7 @@ class NodeSelector:
         self._avoid_until_s[node] = self._now_s() + AVOID_S
 
     def _routed_node(
-        self, now_s: float, method: str, target: str, headers: Mapping[str, str], waits: bool
+        self, now_s: float, user: int, method: str, target: str, headers: Mapping[str, str], waits: bool
     ) -> str | None:
         if now_s >= self._next_refresh_s:
             self._next_refresh_s = now_s + REFRESH_INTERVAL_S
@@ -88,7 +88,7 @@ class NodeSelector:
             self._refreshing.join()
         path, _, query = target.partition("?")
         route = route_of(method, path, dict(parse_qsl(query)), headers, waits=waits)
-        return None if route is None or self._table is None else self._table.endpoint_for(route, is_busy=True)
+        return None if route is None or self._table is None else self._table.endpoint_for(route, turn=user)
 
     def _refresh(self) -> None:
         fetches = [gevent.spawn(self._fetch_overview, node) for node in self._addresses]

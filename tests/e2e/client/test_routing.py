@@ -11,14 +11,17 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
+import aiohttp
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import kvstore
+from kvstore.api.bodies import shared_calls
 from kvstore.backends.cluster.routing.route import Destination
 from kvstore.backends.cluster.routing.router import LEARN_AFTER, Router
 from kvstore.backends.cluster.routing.table import RoutingTable, decode_overview
+from kvstore.backends.cluster.transport.pipeline import SHARED_CALLS_MAX
 from kvstore.client.async_client import AsyncClient
 from tests.support.client_helpers import wait_for_routing_table
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until
@@ -92,6 +95,35 @@ async def test_routed_writes_reach_their_primaries_without_forwarding(
     assert set(coordinators) == ({"n1"} if size == "cluster3" else set(cluster.names))
     assert routed == 0
     assert unrouted > WRITES / 2
+
+
+@pytest.mark.parametrize("size", [1, extended(shared_calls.CALL_BODY_BYTES_MAX + 1)])
+async def test_concurrent_writes_take_turns_at_the_replicas(cluster3: ClusterHarness, size: int) -> None:
+    async def coordinators_of_a_burst() -> list[str | None]:
+        puts = (client.put(f"turns/{number}", bytes(size)) for number in range(2 * SHARED_CALLS_MAX))
+        return [written.receipt and written.receipt.coordinator for written in await asyncio.gather(*puts)]
+
+    async with routed_client(cluster3.endpoints) as client, asyncio.timeout(FAILOVER_TIMEOUT_S):
+        seen: set[str | None] = set()
+        while seen != set(cluster3.names):
+            seen.update(await coordinators_of_a_burst())
+        # A node that has been silent for a while is probed first, which takes its calls out of the shared request.
+        while size == 1 and len(set((await coordinators_of_a_burst())[:SHARED_CALLS_MAX])) > 1:
+            pass
+
+
+async def test_only_a_primary_with_many_writes_in_progress_says_that_it_is_busy(cluster3: ClusterHarness) -> None:
+    async def is_busy(name: str, key: int) -> bool:
+        async with session.put(f"{cluster3.url(name)}/v1/kv/busy/{key}", data=b"v") as response:
+            assert response.status == 200
+            return "KV-Busy" in response.headers
+
+    async with aiohttp.ClientSession() as session, asyncio.timeout(FAILOVER_TIMEOUT_S):
+        while not any(await asyncio.gather(*(is_busy("n1", key) for key in range(WRITES)))):
+            pass
+        assert not any(await asyncio.gather(*(is_busy("n2", key) for key in range(WRITES))))
+        while await is_busy("n1", 0):
+            pass
 
 
 @pytest.mark.extended

@@ -53,3 +53,13 @@ def test_strong_write_goes_to_the_primary_unless_the_primary_has_failed() -> Non
     assert addresses[0] not in selected()
     now_s += AVOID_S
     assert selected() == primaries
+
+
+def test_users_spread_their_writes_over_the_replicas_of_one_primary() -> None:
+    addresses = [f"http://n{number}:1" for number in (1, 2, 3)]
+    members = [{"name": f"n{slot + 1}", "slot": slot, "zone": "", "state": "alive", "unfit": []} for slot in range(3)]
+    shared = {"cluster_id": "c", "epoch": 1, "n": 3, "partitions": 64, "members": members, "shared_orders": [[2, 0, 1]]}
+    overviews = {node: json.dumps(shared | {"node": node[7:9]}).encode() for node in addresses}
+    nodes = NodeSelector(addresses, fetch_overview=overviews.__getitem__)
+
+    assert [nodes.select(user, "PUT", "/v1/kv/k", {})[7:9] for user in range(6)] == ["n3", "n1", "n2"] * 2

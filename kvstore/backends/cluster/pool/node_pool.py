@@ -237,8 +237,8 @@ class NodePool:
 
     def first_endpoint(self, route: Destination | None, is_weak: bool = False) -> str:
         """Return the endpoint to try first: the one that routing chooses, or else the last one that worked."""
-        is_busy = self._open_loop is not None and self.pipeline.is_busy
-        routed = self._router.first_endpoint(route, is_weak, is_busy) if self._router is not None else None
+        turn = None if self._open_loop is None else self.pipeline.turn
+        routed = self._router.first_endpoint(route, is_weak, turn) if self._router is not None else None
         if is_weak and (appends := self.append_node).endpoint and not appends.has_failed and not self.nearer_endpoint():
             return appends.endpoint
         return routed or self._preferred

@@ -40,7 +40,7 @@ class Destination(Struct, frozen=True, gc=False):
     to_primary: bool
     """True if the request should go to the key's primary, and False if any replica of the key will do."""
     may_spread: bool = False
-    """True if the request should go to the key's first replica in the stored order while the primary is busy."""
+    """True if the request may go through any replica of the key while the primary is busy."""
 
 
 def route_of(

@@ -141,11 +141,11 @@ class Router:
             self._update_nearest(nearest.responding())
         self._mark_stale()
 
-    def first_endpoint(self, route: Destination | None, is_weak: bool = False, is_busy: bool = False) -> str | None:
+    def first_endpoint(self, route: Destination | None, is_weak: bool = False, turn: int | None = None) -> str | None:
         """Return the endpoint to try first, or None if the choice makes no difference or there is no routing table yet.
 
-        `is_weak` is True for a weak or an eventual request, and `is_busy` if the client has other calls in progress.
-        Also start a refresh of the table if one is due.
+        `is_weak` is True for a weak or an eventual request. If the client has other calls in progress, `turn` selects
+        the replica for a write that may spread. Also start a refresh of the table if one is due.
         """
         table = self._table
         nearest = self.nearest
@@ -170,7 +170,9 @@ class Router:
             return self._weak_endpoint
         if table is None or route is None:
             return None
-        return table.endpoint_for(route, is_busy or now_s < self._spread_until_s)
+        if turn is None and now_s < self._spread_until_s:
+            turn = self._random.getrandbits(16)
+        return table.endpoint_for(route, turn)
 
     # -- results of requests ----------------------------------------------------------------------------------------
 

@@ -102,7 +102,7 @@ class RoutingTable:
         self.sick_endpoints = {endpoint for name, endpoint in endpoints.items() if name in sick}
         orders = (tuple(self._names.get(node_id, "") for node_id in order) for order in overview.shared_orders)
         self._shared_orders = {frozenset(names): names for names in orders}
-        self._replicas: dict[tuple[int, bool, bool], tuple[str, ...]] = {}
+        self._replicas: dict[tuple[int, bool, int], tuple[str, ...]] = {}
         self.signatures = {
             endpoint: f'coordinator="{name}", epoch={overview.epoch},' for name, endpoint in endpoints.items()
         }
@@ -132,17 +132,21 @@ class RoutingTable:
         healthy = {name for name, count in healthy_votes.items() if 2 * count > len(current)}
         return RoutingTable(next(iter(current.values())), endpoints, healthy, replica_offset)
 
-    def endpoint_for(self, route: Destination, is_busy: bool = False) -> str | None:
-        """Return the endpoint to try first, or None if the choice makes no difference or no suitable node is known."""
+    def endpoint_for(self, route: Destination, turn: int | None = None) -> str | None:
+        """Return the endpoint to try first, or None if the choice makes no difference or no suitable node is known.
+
+        If the keys of a replica set have one primary, `turn` selects the replica for a write that may spread.
+        """
         if route.to_primary or not self.all_are_replicas:
-            for endpoint in self.replica_endpoints(route, is_busy):
+            for endpoint in self.replica_endpoints(route, turn):
                 if endpoint in self.healthy_endpoints:  # As in the cluster, the first healthy one is the primary.
                     return endpoint
         return None
 
-    def replica_endpoints(self, route: Destination, is_busy: bool = False) -> tuple[str, ...]:
+    def replica_endpoints(self, route: Destination, turn: int | None = None) -> tuple[str, ...]:
         """Return the known endpoints of the key's replicas, healthy or not, in the order of preference."""
-        choice = (partition_of(route.key, self._overview.partitions), route.to_primary, is_busy and route.may_spread)
+        shift = turn % self._overview.n if turn and route.may_spread else 0
+        choice = (partition_of(route.key, self._overview.partitions), route.to_primary, shift)
         if (endpoints := self._replicas.get(choice)) is None:
             names = self._replica_names(*choice)
             endpoints = self._replicas[choice] = tuple(filter(None, map(self._endpoints.get, names)))
@@ -153,7 +157,7 @@ class RoutingTable:
         remaining = {name: other for name, other in self._endpoints.items() if other != endpoint}
         return RoutingTable(self._overview, remaining, self._healthy, self._replica_offset)
 
-    def _replica_names(self, partition: int, to_primary: bool, is_spread: bool) -> tuple[str, ...]:
+    def _replica_names(self, partition: int, to_primary: bool, shift: int) -> tuple[str, ...]:
         if placement := self._overview.placement:
             names = tuple(self._names[node_id] for node_id in placement[partition] if node_id in self._names)
         else:
@@ -162,6 +166,6 @@ class RoutingTable:
             names = tuple(sorted(names))
             start = self._replica_offset % len(names)
             names = names[start:] + names[:start]
-        elif not is_spread:
-            names = self._shared_orders.get(frozenset(names), names)
+        elif (shared := self._shared_orders.get(frozenset(names))) is not None:
+            names = shared[shift:] + shared[:shift]
         return names

@@ -62,6 +62,7 @@ class Pipeline(SmallClient[PipelineConnection]):
         self._was_shared = False
         """Whether the last HTTP request combined several calls. If so, the next call waits briefly to be combined too.
         """
+        self._turn = 0
 
     def send(self, endpoint: str, call: Call, slow_s: float = SLOW_S) -> PipelineExchange:
         """Send an API call now, or combine it with this loop iteration's other calls into one HTTP request."""
@@ -69,18 +70,27 @@ class Pipeline(SmallClient[PipelineConnection]):
         is_alone = not (self._busy or self._queued or self._connecting or self._was_shared)
         if is_alone or not self._may_share(endpoint, call):
             self._start(endpoint, [exchange])
+            if not self._queued:
+                self._turn += 1
         else:
             if not self._queued:
                 self.loop.call_soon(self._flush)
-            self._queued[endpoint, call.headers.get("Authorization")].append(exchange)
+            queued = self._queued[endpoint, call.headers.get("Authorization")]
+            queued.append(exchange)
+            if len(queued) % SHARED_CALLS_MAX == 0:
+                self._turn += 1
         if not self._is_sweep_soon:
             self._sweep_in(SLOW_S)
         return exchange
 
     @property
-    def is_busy(self) -> bool:
-        """True if several short calls are in progress, or the last HTTP request has combined some."""
-        return self._was_shared or len(self._busy) >= BUSY_CONNECTIONS
+    def turn(self) -> int | None:
+        """A number that stays the same while calls can join one HTTP request, or None if there may be only one caller.
+
+        Writes with the same number go to the same replica. If each chose its own, the callers that one response wakes
+        would be split up again and again, until a request carried only a few calls.
+        """
+        return self._turn if self._was_shared or len(self._busy) >= BUSY_CONNECTIONS else None
 
     def _write_alone(self, connection: PipelineConnection, call: Call) -> PipelineExchange:
         exchange = PipelineExchange(connection.endpoint, call, self.loop.create_future(), SLOW_S)
@@ -127,6 +137,8 @@ class Pipeline(SmallClient[PipelineConnection]):
     def _flush(self) -> None:
         queued = self._queued
         self._queued = defaultdict(list)
+        if any(len(exchanges) % SHARED_CALLS_MAX for exchanges in queued.values()):  # send() counts the full requests.
+            self._turn += 1
         self._was_shared = sum(map(len, queued.values())) > 1
         for (endpoint, _), exchanges in queued.items():
             for first in range(0, len(exchanges), SHARED_CALLS_MAX):

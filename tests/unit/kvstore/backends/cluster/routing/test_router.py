@@ -116,9 +116,9 @@ async def test_writes_are_spread_for_a_while_after_the_primary_has_reported_that
 
     assert cluster.router.first_endpoint(route) == "http://n1"
     cluster.router.note_response("http://n1", {"KV-Busy": "1"})
-    assert cluster.router.first_endpoint(route) == "http://n3"
+    assert {cluster.router.first_endpoint(route) for _ in range(100)} == {"http://n1", "http://n2", "http://n3"}
     await asyncio.sleep(SPREAD_S + 0.01)
-    assert cluster.router.first_endpoint(route) == "http://n1"
+    assert {cluster.router.first_endpoint(route) for _ in range(100)} == {"http://n1"}
 
 
 async def test_reads_are_not_routed_and_cause_no_refresh_if_every_node_is_a_replica() -> None:

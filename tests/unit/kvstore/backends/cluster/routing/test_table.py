@@ -60,19 +60,26 @@ def test_client_and_cluster_choose_the_same_primary(cluster: tuple[Topology, fro
     assert table_of(topology, healthy).endpoint_for(Destination(key, to_primary=True)) == expected
 
 
-@given(clusters(), st.binary(min_size=1), st.booleans())
+@given(clusters(), st.binary(min_size=1))
 def test_client_follows_the_shared_order_unless_it_spreads_its_writes(
-    cluster: tuple[Topology, frozenset[int]], key: bytes, is_busy: bool
+    cluster: tuple[Topology, frozenset[int]], key: bytes
 ) -> None:
     topology, healthy = cluster
     orders = sorted(set(topology.shared_order.values()))
     overviews = {endpoint(name): overview(topology, name, healthy, shared_orders=orders) for name in topology.by_name}
     health = peer_health(topology, healthy)
-    health.shared_order = {} if is_busy else topology.shared_order
+    health.shared_order = topology.shared_order
     primary = health.primary_of(topology.replicas_of(key))
 
-    chosen = RoutingTable.from_overviews(overviews, 0).endpoint_for(Destination(key, True, may_spread=True), is_busy)
-    assert chosen == (None if primary is None else endpoint(topology.name_of(primary)))
+    expected = None if primary is None else endpoint(topology.name_of(primary))
+    table = RoutingTable.from_overviews(overviews, 0)
+    write = Destination(key, True, may_spread=True)
+    turns = range(topology.n)
+
+    assert table.endpoint_for(write) == expected
+    assert {table.endpoint_for(Destination(key, True), turn) for turn in turns} == {expected}
+    usable = table.healthy_endpoints.intersection(table.replica_endpoints(write))
+    assert {table.endpoint_for(write, turn) for turn in turns} == (usable or {None})
 
 
 @given(clusters(), st.binary(min_size=1), st.integers(0, 1 << 16))
