@@ -34,7 +34,7 @@ IDLE_S_MAX = 7.0
 LONG_WATCH_SHARE = 0.15
 """The share of seeds whose watches stay open after the first round of probes. They double the cost of idle time."""
 RETURN_S = 120.0
-"""The time within which a member must be a primary again after its fault has ended."""
+"""The time within which a member must regain its place in the preference lists after its fault has ended."""
 RUN_S_MAX = 900.0
 """A bound on the whole script. Probes take minutes if all disks are slow."""
 PRIMARY_CHECK_S = 0.1
@@ -199,10 +199,15 @@ class LivenessScenario:
 
 
 def moved_primary(world: SimulatedWorld) -> str:
-    """Describe a partition whose first replica some node does not take for its primary, or return an empty string."""
+    """Describe a member that has lost its place in a preference list, or return an empty string.
+
+    Most members are the primary of no partition, so their sickness would not show in the primaries alone.
+    """
     for machine in world.machines:
         if machine.process is None or not machine.process.is_serving:
             return f"{machine.name} is not serving"
+        if sickness := machine.process.node.peer_health.own_sickness:
+            return f"{machine.name} is sick ({sickness.label})"
         by_preference = world.machines[0].process.node.peer_health.by_preference
         for partition, replicas in enumerate(world.topology.replica_ids):
             if (primary := machine.process.node.peer_health.primary_of(replicas)) != by_preference(replicas)[0]:

@@ -10,7 +10,7 @@ from tests.simulation.options import SimulationOptions
 COMBINATION = "combination"
 """Each faulty node has two different faults."""
 RECOVERY = "recovery"
-"""A random fault ends, and its node must become a primary again."""
+"""A random fault ends, and its node must regain its place in the preference lists."""
 EQUALLY_SLOW = "equally slow disks"
 DISTANT = "distant members"
 CONTROLS = (EQUALLY_SLOW, DISTANT)
