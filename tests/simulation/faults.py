@@ -230,7 +230,8 @@ MUTANTS = (
         "A record that is copied between replicas must respect promises like any accept.",
         "A value that was not chosen appears after the chosen one.",
         lambda: [patch.object(Acceptor, "may_accept", mutant_patches.relay_ignoring_promise)],
-        DUELING_PROPOSERS,
+        scenarios.SLOW_ANTI_ENTROPY,
+        scenarios.write_back_below_a_promise,
     ),
     Mutant(
         "ack-before-commit",
@@ -831,7 +832,8 @@ MUTANTS = (
         "A history that has lost entries to its limit remembers that it is incomplete.",
         "A rollback deletes a key that existed.",
         lambda: [patch.object(History, "trimmed", mutant_patches.trim_and_stay_complete)],
-        replace(HISTORY, keep_versions=5),
+        scenarios.SHORT_HISTORY,
+        scenarios.roll_back_beyond_the_history,
     ),
     Mutant(
         "history-cleaner-deletes-pages",
@@ -1065,7 +1067,8 @@ MUTANTS = (
                 sickness.SicknessJudge, "_ended_stall_s", property(lambda _: 0.0, lambda *_: None), create=True
             )
         ],
-        draw_liveness_options(1158, "stalling disk"),
+        scenarios.THREE_NODES,
+        scenarios.stall_a_distant_disk,
     ),
     Mutant(
         "sick-process-not-noticed",
@@ -1279,7 +1282,8 @@ MUTANTS = (
         "A read compares the weak writes in the replies with its result by version.",
         "An older value with a higher ballot hides an acknowledged write.",
         lambda: [patch.object(reader, "newest_lacking", mutant_patches.newest_lacking_in_displaced)],
-        _LOSSY_QUORUMS,
+        scenarios.SLOW_ANTI_ENTROPY,
+        scenarios.read_beside_the_only_copy,
     ),
     Mutant(
         "quorum-listing-without-deferred-writes",
@@ -1300,7 +1304,8 @@ MUTANTS = (
         "A listing reads a key separately unless R replicas hold the same record.",
         "A listing of all replicas misses a write that one replica has accepted.",
         lambda: [patch("kvstore.cluster.coordination.reading.range_reader.merge_by_key", mutant_patches.merge_any)],
-        replace(_LOSSY_QUORUMS, quorum_clients=8, loss=0.05, tail=0.25, tail_s=0.2, reordering=True, timeout_s=1.0),
+        scenarios.SLOW_ANTI_ENTROPY,
+        scenarios.list_beside_the_only_copy,
     ),
     Mutant(
         "quorum-no-handover",

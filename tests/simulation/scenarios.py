@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
+from math import inf
 from unittest.mock import patch
 
 from kvstore.cluster.membership.steps import Join, Replace, SetReplicas
 from kvstore.cluster.membership.topology import ChangePhase, Topology
 from kvstore.cluster.model.changes import FORCED_READ_BACK
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Condition, ConditionKind
+from kvstore.cluster.model.requests import Condition, ConditionKind, ListOk, ListRequest, ReadOk, ReadRequest
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany
 from kvstore.cluster.protocol.messages.snapshots import MarkRange
 from kvstore.cluster.rebalancing.stream import STREAMED
 from kvstore.cluster.runtime.tasks import poll_until
+from tests.simulation.history import Violation
+from tests.simulation.history_clients import KEYS, HistoryClient
+from tests.simulation.loop import WALL_START_MS
 from tests.simulation.machine import Machine
 from tests.simulation.operators import Operator
 from tests.simulation.options import SimulationOptions
@@ -33,6 +38,7 @@ ONE_SPARE = SimulationOptions(
     spares=1, clients=0, keys=12, partitions=8, w_all=0.0, anti_entropy_interval_s=20.0, catches_up=False
 )
 QUICK_PURGES = SimulationOptions(clients=0, keys=12, aggressive_gc=True, purge_after_s=1.0, clock_offset_max_s=1.0)
+SHORT_HISTORY = replace(QUICK_PURGES, keep_versions=5)
 WITHIN_S = 10.0
 
 
@@ -122,6 +128,24 @@ async def displace_the_only_copy(world: SimulatedWorld) -> None:
     await read_back
 
 
+async def read_beside_the_only_copy(world: SimulatedWorld) -> None:
+    """Read all replicas while the newest weak write is on n2 only, under a lower ballot. Use SLOW_ANTI_ENTROPY."""
+    client = await _bring_back_the_only_copy(world)
+    request = ReadRequest(b"k0", Level.WEAK, 3, world.options.timeout_s)
+    found = await client.call(2, lambda node: node.router.read(request), request.timeout_s)
+    if not isinstance(found, ReadOk) or found.record.value != b"newer":
+        raise Violation(f"A read of all replicas missed a weak write: {found}")
+
+
+async def list_beside_the_only_copy(world: SimulatedWorld) -> None:
+    """List all replicas while the newest weak write is on n2 only, under a lower ballot. Use SLOW_ANTI_ENTROPY."""
+    client = await _bring_back_the_only_copy(world)
+    request = ListRequest(b"k", None, 10, True, Level.WEAK, 3, world.options.timeout_s)
+    page = await client.call(2, lambda node: node.lister.page(request), request.timeout_s)
+    if not isinstance(page, ListOk) or [row.value for row in page.entries] != [b"newer"]:
+        raise Violation(f"A listing of all replicas missed a weak write: {page}")
+
+
 async def create_at_a_primary_that_missed_the_key(world: SimulatedWorld) -> None:
     """Write a key while its primary is down, and then ask that node to create the key. Use SLOW_ANTI_ENTROPY."""
     operator = Operator(world, "operator", 0)
@@ -133,6 +157,34 @@ async def create_at_a_primary_that_missed_the_key(world: SimulatedWorld) -> None
     world.heal()
     await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
     await operator.write("create", primary, "k0", "second", condition=Condition(ConditionKind.IF_ABSENT))
+
+
+async def write_back_below_a_promise(world: SimulatedWorld) -> None:
+    """Leave a put on one replica and a later create on another, and read the put through the third.
+
+    The third replica has promised the ballot of the create. Use SLOW_ANTI_ENTROPY.
+    """
+    operator = Operator(world, "operator", 0)
+    await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
+    putter, creator, promiser = world.preference_list(b"k0")
+    for value in ("first", None):  # The primary keeps a prepared ballot, so it can accept the put while it is cut off.
+        await asyncio.sleep(WITHIN_S / 10)
+        await operator.write("earlier", putter, "k0", value)
+    await asyncio.sleep(WITHIN_S / 100)
+    world.network.isolate(putter)
+    await operator.write("put", putter, "k0", "put")
+    world.machines[putter].kill("so that no delayed message spreads the put")
+    await asyncio.sleep(WITHIN_S / 10)
+    handlers = world.machines[promiser].process.node.dispatcher.handlers
+    with patch.dict(handlers, dict.fromkeys((Accept, AcceptMany), lambda *_: None)):
+        await operator.write("create", creator, "k0", "create", condition=Condition(ConditionKind.IF_ABSENT))
+        world.machines[creator].kill("so that no delayed message spreads the create")
+        await asyncio.sleep(WITHIN_S / 10)
+    for cut_off in (creator, putter):
+        world.heal()
+        world.network.isolate(cut_off)
+        await asyncio.sleep(WITHIN_S / 2)
+        await operator.read(f"without n{cut_off}", promiser, "k0")
 
 
 async def defer_at_a_cut_off_node(world: SimulatedWorld) -> None:
@@ -249,6 +301,52 @@ async def purge_between_two_pages(world: SimulatedWorld) -> None:
         await world.wait_until(is_purged, 1.5 * WITHIN_S, "the tombstones are purged")
 
     await list_one_moment(operator, "listing", delete_and_purge)
+
+
+async def roll_back_beyond_the_history(world: SimulatedWorld) -> None:
+    """Plan a rollback to a value after its entry and that of its delete have left the history.
+
+    The tombstone is purged first, so the oldest remaining entry looks like the key's first. Use SHORT_HISTORY.
+    """
+    client, key = HistoryClient(world, "client", 0), KEYS[-1]
+    await client.turn_history_on()
+    await client.change({key: "first"})
+    await client.entries(key, WITHIN_S)  # The checker learns the time of a change from its entry.
+    await asyncio.sleep(1.0)
+    at_ms = WALL_START_MS + int(world.loop.time() * 1000)
+    await asyncio.sleep(1.0)
+    await client.change({key: None})
+    await client.entries(key, WITHIN_S)
+
+    def is_purged() -> bool:
+        return not any(key.encode() in machine.directory.states for machine in world.members)
+
+    await world.wait_until(is_purged, 3 * WITHIN_S, "the tombstone is purged")
+    for number in range(world.options.keep_versions):
+        await client.change({key: f"later{number}"})
+    if not await client.plan(at_ms, WITHIN_S, is_idle=True):
+        raise Violation("Cannot plan a rollback although no node is faulty")
+
+
+async def stall_a_distant_disk(world: SimulatedWorld) -> None:
+    """Stall one commit for a second, which ends before distant peers can confirm the stall. Use THREE_NODES."""
+    for link in world.network.links.values():
+        link.distance_s = 0.0 if link.is_local else 0.15
+    await asyncio.sleep(WITHIN_S)  # The nodes measure their round trips.
+    machine = world.machines[0]
+    machine.slow_down_disk(inf, includes_reads=False)
+    world.loop.call_later(1.0, machine.repair_disk)
+    await Operator(world, "operator", 0).write("stalled", machine.host, "k0", "value", level=Level.WEAK)
+    await world.wait_until(lambda: machine.process.node.peer_health.own_sickness, WITHIN_S, "n0 has stepped aside")
+
+
+async def _bring_back_the_only_copy(world: SimulatedWorld) -> Operator:
+    await displace_the_only_copy(world)
+    world.heal()
+    await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
+    transport = world.machines[2].process.transport
+    await world.wait_until(lambda: all(map(transport.is_alive, (0, 1))), WITHIN_S, "n2 has reconnected")
+    return Operator(world, "reader", 0)
 
 
 async def _write_initial_values(world: SimulatedWorld) -> Operator:
