@@ -909,7 +909,8 @@ MUTANTS = (
         "A node to which no peer can connect gives up its role as primary.",
         "Keys get two primaries, and their writes fail.",
         lambda: [patch.object(PeerHealth, "is_unreachable", property(lambda _: False, lambda *_: None), create=True)],
-        _PROGRESS,
+        _SCRIPTED_PARTITION,
+        partitions.write_beside_unreachable_primary,
     ),
     Mutant(
         "outbox-marker-not-read",

@@ -191,6 +191,21 @@ async def write_after_refusal_beside_silent_replica(world: SimulatedWorld) -> No
     await client.require_progress(client.transact(primary, {"key": AddAction("1")}))
 
 
+async def write_beside_unreachable_primary(world: SimulatedWorld) -> None:
+    """No peer can connect to a key's primary. Concurrent writes through it and the next replica must all succeed."""
+    client = _Client(world, "client", 0)
+    await asyncio.sleep(SETTLED_S)
+    primary, successor, _ = world.preference_list(b"key")
+    world.network.block_calls_to(primary)
+    await asyncio.sleep(SETTLED_S)
+
+    async def increment_repeatedly(host: int) -> None:
+        for _ in range(20):
+            await client.require_progress(client.transact(host, {"key": AddAction("1")}))
+
+    await asyncio.gather(*map(increment_repeatedly, (primary, successor)))
+
+
 async def write_behind_transaction_on_broken_link(world: SimulatedWorld) -> None:
     """A link breaks under a transaction that holds a key. A later write of the key must not wait for long."""
     client = _Client(world, "client", 0)
