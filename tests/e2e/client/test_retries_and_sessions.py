@@ -88,7 +88,7 @@ def test_node_that_cannot_reach_its_peers_does_not_block_the_keys_it_is_primary_
         cluster.cut_one_way("n1", other)
     wait_until(lambda: cluster.unready_reason("n1"), "n1 to notice that it cannot reach its peers")
     with kvstore.connect(cluster.url("n2"), timeout=10) as client:
-        for number in range(12):  # n1 is the primary of some of these keys
+        for number in range(12):  # n1 is the primary of these keys
             with client.lock(f"one-way/{number}", wait=0) as lock:
                 client.put(f"one-way/{number}", "", fence=lock)
     cluster.heal()

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 import kvstore
 
 KEYS = 6
-"""Six keys are enough for each of three nodes to be the primary of some."""
+"""Six keys are enough for each of three nodes to be the primary of some while a member runs 0.6.0."""
 CALLS = 6
 PAUSE_S = 0.01
 

@@ -15,7 +15,7 @@ from tests.support.write_stream import WriteStream, check_strong, check_weak
 def test_strong_requests_succeed_while_one_of_three_nodes_is_down(
     cluster3: ClusterHarness, clients: dict[str, Client], victim: str
 ) -> None:
-    keys = [f"one-dies/{victim}/{number}" for number in range(20)]  # The victim is the primary of some.
+    keys = [f"one-dies/{victim}/{number}" for number in range(20)]  # Their primary is n1.
     for key in keys:
         assert clients[victim].put(key, b"before").status == 200
     clients[victim].close()
