@@ -93,6 +93,7 @@ def expiry_ms_of(cluster: Cluster, key: bytes) -> int:
 @pytest.mark.parametrize("primary", quick_first(1, NODES))
 @pytest.mark.parametrize("writer", quick_first(2, NODES))
 @pytest.mark.parametrize(("level", "step_ms"), [*((level, STEP_MS) for level in Level), (Level.STRONG, 2 * STEP_MS)])
+@pytest.mark.usefixtures("stored_order")
 async def test_strong_reads_never_return_a_value_after_it_expired(
     primary: int, writer: int, level: Level, step_ms: int
 ) -> None:
