@@ -96,7 +96,10 @@ class Acceptor:
             promised = state.promised
         displaced = held if held is not None and held.weak and self.displaces(held, record) else None
         if held is not None and (held.fences is not None or held.requests is not None):
-            record = self.with_requests_of(self.with_fences_of(record, held), held)
+            if held.fences is not None:
+                record = self.with_fences_of(record, held)
+            if record.requests is None or record.requests.is_partial:
+                record = self.with_requests_of(record, held)
             displaced = displaced and displaced.without_fences()  # The fencing tokens stay with the key.
         if record.requests is not None and not message.next_ballot:
             # A tombstone is purged when the GC watermark passes its promise. Raise the promise, so that the purge waits

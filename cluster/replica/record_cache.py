@@ -152,8 +152,10 @@ class RecordCache:
         growth = 0
         for key, entry in entries.items():
             record = entry.state.record
-            if record is not None and record.fences is None and record.requests is None:
+            if record is not None and record.fences is None:
                 size = ENTRY_OVERHEAD_BYTES + len(key) + len(record.value or b"")  # This is _size() for most records.
+                if record.requests is not None:
+                    size += REQUEST_BYTES * (1 + len(record.requests.entries))
             else:
                 size = _size(key, entry.state)
             growth += size - entry.size

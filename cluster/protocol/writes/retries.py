@@ -109,7 +109,7 @@ def with_request_log(change: object, base: Record | None, record: Record) -> Rec
     elif type(change) is AtomicOperation and change.request_id is not None:
         log = _appended(log, change.request_id, _encode(change.outcome(base, record.version, ())))
     elif log is not None:
-        log = _pruned(list(log.entries), log.forgotten_ms, unix_ms_of(record.ballot) - RETENTION_MS)
+        log = _pruned(log.entries, log.forgotten_ms, unix_ms_of(record.ballot) - RETENTION_MS)
     return record if log is record.requests else replace(record, requests=log)
 
 
@@ -147,19 +147,18 @@ def _appended(log: RequestLog | None, request_id: RequestId, result: int | bytes
         return RequestLog((new,))
     client = request_id.client
     finished_below = request_id.finished_below
-    if finished_below:
-        entries = [entry for entry in log.entries if entry.id.number >= finished_below or entry.id.client != client]
-    else:  # A UUID finishes no other request, and a hot key has a long log of them.
-        entries = list(log.entries)
-    entries.append(new)
+    entries = log.entries
+    if finished_below:  # A UUID finishes no other request, and a hot key has a long log of them.
+        entries = tuple([entry for entry in entries if entry.id.number >= finished_below or entry.id.client != client])
+    entries += (new,)
     retention_ms = LONG_LOG_RETENTION_MS if len(entries) > LONG_LOG else RETENTION_MS
     return _pruned(entries, log.forgotten_ms, request_id.created_ms - retention_ms)
 
 
-def _pruned(entries: list[LoggedRequest], forgotten_ms: int, until_ms: int) -> RequestLog:
+def _pruned(entries: tuple[LoggedRequest, ...], forgotten_ms: int, until_ms: int) -> RequestLog:
     """Return a request log without its oldest entries: those created up to `until_ms` or beyond ENTRIES_MAX."""
     first = 0
     while first < len(entries) and (len(entries) - first > ENTRIES_MAX or entries[first].id.created_ms <= until_ms):
         forgotten_ms = max(forgotten_ms, entries[first].id.created_ms)
         first += 1
-    return RequestLog(tuple(entries[first:]), forgotten_ms)
+    return RequestLog(entries[first:], forgotten_ms)
