@@ -21,6 +21,7 @@ from kvstore.cluster.protocol.messages.replication import (
     Change,
     ChangeOutcome,
     IsTxnRunning,
+    PeerResult,
     ReadBackResult,
     Respond,
     Scan,
@@ -59,6 +60,8 @@ class AbandonedTransactions:
         self._running = running
         self._resolving = BytePool(transaction.GROUP_BYTES_MAX)
         """Limits the large intents that this node resolves at once for other coordinators."""
+        self._questions: dict[TxnAttempt, asyncio.Task[PeerResult]] = {}
+        """The question about each attempt that awaits its coordinator's reply or its timeout."""
         self.resolved = 0
         """The number of keys that this node has unlocked for transactions that their coordinators did not finish."""
 
@@ -120,12 +123,20 @@ class AbandonedTransactions:
             is_heard = self._now_s() - peer_health.last_heartbeat_s.get(node_id, -inf) < COORDINATOR_TIMEOUT_S
             return is_heard and not queue.waiting and is_recent
         timeout_s = COORDINATOR_TIMEOUT_S + 4 * peer_health.distances.round_trip_s(node_id)  # TCP may resend a packet.
-        reply = await self._services.send(node_id, IsTxnRunning(attempt.number), timeout_s)
+        reply = await self._ask(attempt, timeout_s)
         if queue.holder == attempt:
             queue.asked_s = self._now_s()
         return (
             reply == TxnRunningReply(True) if isinstance(reply, TxnRunningReply) else not _blocks_others(attempt, queue)
         )
+
+    async def _ask(self, attempt: TxnAttempt, timeout_s: float) -> PeerResult:
+        """Ask once for all the keys that are checked together, because an overloaded group can hold hundreds."""
+        if (question := self._questions.get(attempt)) is None:
+            sending = self._services.send(attempt.node_id, IsTxnRunning(attempt.number), timeout_s)
+            question = self._questions[attempt] = self._services.tasks.spawn(sending, "ask about a slow transaction")
+            question.add_done_callback(lambda _: self._questions.pop(attempt))
+        return await question
 
     async def run(self) -> None:
         """Periodically finish transactions whose coordinator failed after the commit. Runs until it is cancelled.

@@ -10,12 +10,21 @@ from msgspec.structs import replace
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.coverage import FOREVER, Coverage, Period
 from kvstore.cluster.model.history import Author, History, history_key
-from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent, TxnApplied, TxnRecord, txn_record_of
+from kvstore.cluster.model.intents import (
+    CommitOrAbort,
+    ResolveIntent,
+    TxnApplied,
+    TxnRecord,
+    txn_record_of,
+)
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation
+from kvstore.cluster.protocol.messages.replication import IsTxnRunning
 from kvstore.cluster.transactions.outcomes import Recording, TransactionRequest, TxnCompleted
+from tests.integration.cluster.request_helpers import keys_with_same_replicas
 from tests.integration.cluster.transactions.test_batches import run_all
 from tests.integration.cluster.transactions.test_transaction_rounds import hold_back
 from tests.support.in_process_cluster import MANY_KEYS, Cluster, Delivery, form_cluster, until
+from tests.support.message_recorder import record_requests
 
 APPEND = AtomicOperation(AppendAction(b"x", "", 99))
 
@@ -151,3 +160,18 @@ async def test_silent_replica_set_fails_only_the_members_that_need_it() -> None:
         assert isinstance((await unaffected).result, TxnApplied)
     assert requests[2].record_keys[0] == requests[3].record_keys[0]
     assert not any(isinstance(outcome, TxnCompleted) for outcome in await asyncio.gather(*doomed))
+
+
+async def test_primary_asks_once_about_all_keys_of_a_slow_transaction() -> None:
+    cluster = await form_cluster()
+    keys = keys_with_same_replicas(cluster, 8, primary=0)
+    coordinator = cluster.nodes[1].coordinator
+    submit = coordinator.submit
+    coordinator.submit = lambda batch, *rest: type(batch.changes[0][1]) is CommitOrAbort or submit(batch, *rest)
+    recorded = record_requests(cluster)
+    writing = asyncio.ensure_future(run_all(cluster, [appending(*keys)], node=1))
+    await until(lambda: any(type(request) is IsTxnRunning for _, request in recorded))
+    await asyncio.sleep(0.1)  # The clock is virtual.
+    assert sum(type(request) is IsTxnRunning for _, request in recorded) == 1 < len(keys)
+    assert cluster.nodes[0].transactions.abandoned.resolved == 0
+    writing.cancel()
