@@ -318,6 +318,13 @@ def attempt_number_of(intent: Record) -> int:
     return _decode_outline(intent.value or b"").attempt.number
 
 
+def without_values(intent: Record) -> Record:
+    """Return a copy of an intent that shows only its attempt and its version. The copy must never be stored."""
+    outline = _decode_outline(intent.value or b"")
+    before = Record(outline.before.ballot, outline.before.version, outline.before.weak, None)
+    return replace(intent, value=_encode(Intent(outline.attempt, outline.version, before, None)))
+
+
 def txn_record_of(record: Record | None) -> TxnRecord:
     """Decode a transaction's stored state from `record`. Return an empty TxnRecord if the key is absent or locked."""
     return _decode_txn_record(record.value) if record and record.value and not is_intent(record) else TxnRecord()

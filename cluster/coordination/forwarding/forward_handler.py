@@ -14,13 +14,16 @@ from itertools import chain
 from operator import itemgetter
 from typing import cast
 
+from msgspec.structs import replace
+
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.coordination.forwarding.forwarder import BATCHED_VALUE_BYTES_MAX
 from kvstore.cluster.coordination.forwarding.joint_confirmation import confirms_with
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.model.changes import ReadBack
-from kvstore.cluster.model.intents import CommitOrAbort, WriteIntent, blocks_other_writes
+from kvstore.cluster.model.history import HISTORY_PREFIX, VALUE_PREFIX
+from kvstore.cluster.model.intents import CommitOrAbort, WriteIntent, blocks_other_writes, without_values
 from kvstore.cluster.model.operations import OperationResult
 from kvstore.cluster.model.requests import NodeOverloaded, Unknown, WriteOk
 from kvstore.cluster.protocol.disk_full import change_needs_disk_space
@@ -41,6 +44,7 @@ from kvstore.cluster.protocol.messages.replication import (
 from kvstore.cluster.runtime.ticks import TickScheduler
 from kvstore.cluster.write_path.batch import ChangeBatch, OnOutcomes, Witness
 from kvstore.storage.keyspace import slices_of
+from kvstore.storage.record import is_intent
 
 Outcomes = Sequence[tuple[int, ChangeOutcome]]
 _first, _second = itemgetter(0), itemgetter(1)
@@ -135,6 +139,7 @@ class ForwardHandler:
             for index, outcome in outcomes:
                 if type(outcome) is not WriteOk:
                     self.admission.end(took_s, _is_latency_sample(changes[index][1], outcome), type(outcome) is Unknown)
+            outcomes = [(index, _as_reply(*changes[index], outcome)) for index, outcome in outcomes]
         report(outcomes)
 
     def _rejection_reason(self, remaining_ms: int, changes: Sequence[tuple[bytes, Change]]) -> str | None:
@@ -183,6 +188,14 @@ class _Replies:
             self._outcomes = []
             self._unanswered -= len(outcomes)
             self._respond(self._token, ForwardManyReply(outcomes, is_last=not self._unanswered))
+
+
+def _as_reply(key: bytes, change: Change, outcome: ChangeOutcome) -> ChangeOutcome:
+    """Leave the old and the new value out of a lock on a part of a history. Its coordinator has computed the change."""
+    locks_history = type(change) is WriteIntent and key.startswith((HISTORY_PREFIX, VALUE_PREFIX))
+    if locks_history and type(outcome) is ReadBackResult and outcome.record and is_intent(outcome.record):
+        return replace(outcome, record=without_values(outcome.record))
+    return outcome
 
 
 def _has_large_value(outcome: ChangeOutcome) -> bool:

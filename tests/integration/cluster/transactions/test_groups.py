@@ -14,10 +14,13 @@ from kvstore.cluster.model.intents import (
     CommitOrAbort,
     ResolveIntent,
     TxnApplied,
+    TxnAttempt,
     TxnRecord,
+    WriteIntent,
+    intent_of,
     txn_record_of,
 )
-from kvstore.cluster.model.operations import AppendAction, AtomicOperation
+from kvstore.cluster.model.operations import AppendAction, AtomicOperation, SetAction
 from kvstore.cluster.protocol.messages.replication import IsTxnRunning
 from kvstore.cluster.transactions.outcomes import Recording, TransactionRequest, TxnCompleted
 from tests.integration.cluster.request_helpers import keys_with_same_replicas
@@ -175,3 +178,17 @@ async def test_primary_asks_once_about_all_keys_of_a_slow_transaction() -> None:
     assert sum(type(request) is IsTxnRunning for _, request in recorded) == 1 < len(keys)
     assert cluster.nodes[0].transactions.abandoned.resolved == 0
     writing.cancel()
+
+
+async def test_forwarded_lock_returns_the_values_of_a_key_but_not_those_of_its_history() -> None:
+    cluster = await form_cluster()
+    value = b"v" * 1000
+    attempt = TxnAttempt(b"\0decision/a", 2, 0, cluster.nodes[0].services.context.ballots.now_ms())
+    step = WriteIntent(attempt, (AtomicOperation(SetAction(value)),))
+    for key, forwarded_copies in ((b"a", 2), (history_key(b"a"), 0)):
+        records = []
+        for node_id in range(3):  # Locking again changes nothing.
+            services = cluster.nodes[node_id].services
+            records.append((await services.propose(key, step, services.context.clock.monotonic_s() + 1)).record)
+        assert len({(intent.attempt, intent.version) for intent in map(intent_of, records)}) == 1
+        assert sum(value in record.value for record in records) == 1 + forwarded_copies
