@@ -44,6 +44,7 @@ class OrderSwitch:
         self._fast_path = fast_path
         self._send_heartbeats = send_heartbeats
         self.leases = fast_path.unprepared.leases
+        self.leases.send_heartbeats = send_heartbeats
         self.is_shared = False
         """True while this node uses the shared order."""
         self._is_switching = False

@@ -14,6 +14,7 @@ only while a borrower asks.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 
 from kvstore.cluster.runtime.ballot_clock import LEAD_MS_MAX, BallotClock
@@ -43,6 +44,8 @@ class OwnershipLeases:
         self._ask_until_ms = -inf
         self.borrowed: dict[int, Lease] = {}
         """The latest lease from each member, by node id."""
+        self.send_heartbeats: Callable[[], None] = lambda: None
+        """Sends the first request for a lease, and the first lease, at once. Puts need a prepare until it arrives."""
 
     def keep(self, created_ms: int) -> bool:
         """Return True if this node owns a request as its lender. It then never lends that request."""
@@ -53,7 +56,11 @@ class OwnershipLeases:
 
     def borrow(self, lender_id: int, created_ms: int) -> bool:
         """Return True if this node owns a request as its borrower, and ask for further leases."""
-        self._ask_until_ms = created_ms + ASK_MS
+        if created_ms + ASK_MS > self._ask_until_ms:
+            is_first = created_ms > self._ask_until_ms
+            self._ask_until_ms = created_ms + ASK_MS
+            if is_first and self.is_asking:
+                self.send_heartbeats()
         after_ms, until_ms = self.borrowed.get(lender_id, (0, 0))
         return after_ms < created_ms <= until_ms
 
@@ -73,4 +80,9 @@ class OwnershipLeases:
         if lease is not None:
             self.borrowed[node_id] = lease
         if is_asking:
-            self._lend_until_ms = self._ballots.now_ms() + LEND_MS
+            now_ms = self._ballots.now_ms()
+            is_first = now_ms >= self._lend_until_ms
+            self._lend_until_ms = now_ms + LEND_MS
+            if is_first and self.uses_shared_order:
+                self._ballots.check_next_durable()  # The ceiling of an idle node is in the past.
+                self._ballots.when_durable(self.send_heartbeats)

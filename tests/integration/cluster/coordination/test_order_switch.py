@@ -115,6 +115,19 @@ async def test_request_has_one_owner_although_a_cut_off_node_misses_a_rollback()
     assert owners(cluster, key, now_ms + 5000) == [1]
 
 
+@pytest.mark.parametrize("idle_s", [3.0, 3.05, 3.1, 3.15])
+async def test_first_lease_does_not_wait_for_the_regular_heartbeats(idle_s: float) -> None:
+    cluster = await form_cluster()
+    await asyncio.sleep(idle_s)
+    key = next(key for key in KEYS if cluster.topology.replicas_of(key)[0] == 1)
+    ballots = cluster.nodes[0].ballots
+    assert owners(cluster, key, ballots.now_ms()) == []
+    await asyncio.sleep(0.02)
+    for _ in range(50):
+        assert owners(cluster, key, ballots.now_ms()) == [0]
+        await asyncio.sleep(0.03)
+
+
 @pytest.mark.extended
 async def test_lease_has_no_gaps_while_it_is_used_and_ends_afterwards() -> None:
     cluster = await form_cluster()
