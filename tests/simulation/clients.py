@@ -197,7 +197,7 @@ class SimulatedClient:
         await asyncio.gather(*jobs)
 
     async def batch(self) -> None:
-        """Write several keys through one node, which sends the writes with the same primary together."""
+        """Write several keys through one node, as one request or as single writes that arrive together."""
         random = self.random
         options = self.options
         host = self.node()
@@ -214,7 +214,8 @@ class SimulatedClient:
             )
         needed = max(request.needed for _, request in written)
         requests = [replace(request, needed=needed) for _, request in written]
-        result = await self.call(host, lambda node: write_batch(node, requests), options.timeout_s)
+        write = write_batch if self.world.value_count % 3 else write_singly
+        result = await self.call(host, lambda node: write(node, requests), options.timeout_s)
         for number, (operation, request) in enumerate(written):
             outcome = result[number] if isinstance(result, list) else result
             self._finish_write(operation, host, outcome, request.condition)
@@ -444,6 +445,11 @@ class SimulatedClient:
             f"{operation.process} at n{host} since {operation.start:.4f}: "
             f"{operation.kind} {operation.key} {values}{fence}: {summary} ({operation.version})",
         )
+
+
+async def write_singly(node: ClusterNode, requests: list[WriteRequest]) -> list[Any]:
+    """Start the writes in one event loop iteration, so that the node can put them into a shared batch."""
+    return await asyncio.gather(*map(node.router.write, requests))
 
 
 async def write_batch(node: ClusterNode, requests: Sequence[WriteRequest]) -> list[WriteOutcome]:

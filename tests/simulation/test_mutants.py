@@ -13,6 +13,7 @@ QUICK_PREFIXES = ("forgetting-", "group-", "history-", "mirror-", "outbox-", "qu
 QUICK = (
     "ack-before-commit",
     "cached-ballot-shared",
+    "shared-batch-mixes-up-outcomes",
     "conditions-go-blind",
     "second-proposer-after-silence",
     "silence-taken-for-a-no",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -16,6 +17,7 @@ from kvstore.cluster.protocol.messages.replication import Forward, ForwardBatche
 from kvstore.cluster.protocol.versions import PREVIOUS_PROTOCOL
 from kvstore.storage.request_log import RequestId
 from tests.integration.cluster.coordination.test_gathering import Writer
+from tests.integration.cluster.request_helpers import reject_as_overloaded
 from tests.support.in_process_cluster import ROUND_TRIP_S, Delivery, form_cluster
 
 
@@ -72,6 +74,19 @@ async def test_writes_of_one_key_keep_their_order_when_some_cannot_share(any_cli
     assert versions == sorted(set(versions))
     assert isinstance(await create, Conflict)
     assert any_client.cluster.values_on_disk(key).count(b"last") >= 2
+
+
+async def test_shared_write_follows_a_deferred_weak_write_whose_merge_has_failed(client: Client) -> None:
+    key, node = client.keys[0], client.cluster.nodes[client.via]
+    await client.put(key, needed=3)  # This leaves a promise, so that the weak write needs a merge.
+    with patch.object(node.context, "submit", reject_as_overloaded):
+        weak = await client.cluster.put(client.via, key, b"weak", level=Level.WEAK)
+    assert weak.deferred
+    client.start_other_write()
+    assert isinstance(await client.put(key, b"strong"), WriteOk)
+    await asyncio.sleep(2.0)
+    assert key not in node.coordinator.deferred
+    assert client.cluster.values_on_disk(key) == [b"strong"] * 3
 
 
 async def test_two_attempts_of_one_request_share_a_batch_and_are_applied_once(any_client: Client) -> None:
