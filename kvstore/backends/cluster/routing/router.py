@@ -59,7 +59,9 @@ REFRESH_TIMEOUT_S = 1.0
 REFRESH_JITTER = 0.25
 """Refresh delays vary randomly by this fraction, so that many clients do not all refresh at the same moment."""
 SPREAD_S = 1.0
-"""How long writes are spread over the replicas after a primary has reported that it is busy."""
+"""How long writes are spread over the replicas after a primary has reported that it is busy, unless it reports
+otherwise. Forwarding adds a round trip, so a single caller must return to the primary as soon as the load has gone.
+"""
 EXTRA_SAMPLES = 2
 """How many more times a refresh measures an endpoint whose round-trip time is in doubt."""
 
@@ -99,6 +101,7 @@ class Router:
         self._replica_offset = self._random.randrange(1 << 16)
         self._table: RoutingTable | None = None
         self._routed_requests = 0
+        self._busy_endpoint: str | None = None
         self._spread_until_s = float("-inf")
         self._next_refresh_s = float("inf")
         self._pause_s = REFRESH_RETRY_S
@@ -170,7 +173,7 @@ class Router:
             return self._weak_endpoint
         if table is None or route is None:
             return None
-        if turn is None and now_s < self._spread_until_s:
+        if turn is None and self._busy_endpoint is not None and now_s < self._spread_until_s:
             turn = self._random.getrandbits(16)
         return table.endpoint_for(route, turn)
 
@@ -182,7 +185,10 @@ class Router:
         if headers.get("Connection") == "close":  # The node is shutting down, or is not a member.
             self.note_failure(endpoint)
         if BUSY in headers:
+            self._busy_endpoint = endpoint
             self._spread_until_s = self._now_s() + SPREAD_S
+        elif endpoint == self._busy_endpoint:
+            self._busy_endpoint = None
         signature = table.signatures.get(endpoint) if table is not None else None
         receipt = headers.get("KV-Receipt")
         if signature is None or receipt is None or signature in receipt + ",":

@@ -6,6 +6,7 @@ import asyncio
 from random import Random
 
 import msgspec
+import pytest
 
 from kvstore.backends.cluster.routing.route import Destination
 from kvstore.backends.cluster.routing.router import (
@@ -106,7 +107,8 @@ async def test_router_queries_each_endpoint_once_and_then_routes_to_primaries() 
         assert {cluster.route(key) for key in cluster.keys_of(name)} == {name}
 
 
-async def test_writes_are_spread_for_a_while_after_the_primary_has_reported_that_it_is_busy() -> None:
+@pytest.mark.parametrize("responds_again", [False, True])
+async def test_writes_are_spread_only_while_the_primary_reports_that_it_is_busy(responds_again: bool) -> None:
     cluster = FakeCluster()
     for name in NAMES:
         shared = overview(THREE_NODES, name, frozenset(range(3)), shared_orders=[[0, 1, 2]])
@@ -116,8 +118,12 @@ async def test_writes_are_spread_for_a_while_after_the_primary_has_reported_that
 
     assert cluster.router.first_endpoint(route) == "http://n1"
     cluster.router.note_response("http://n1", {"KV-Busy": "1"})
+    cluster.router.note_response("http://n2", {})
     assert {cluster.router.first_endpoint(route) for _ in range(100)} == {"http://n1", "http://n2", "http://n3"}
-    await asyncio.sleep(SPREAD_S + 0.01)
+    if responds_again:
+        cluster.router.note_response("http://n1", {})
+    else:
+        await asyncio.sleep(SPREAD_S + 0.01)
     assert {cluster.router.first_endpoint(route) for _ in range(100)} == {"http://n1"}
 
 
