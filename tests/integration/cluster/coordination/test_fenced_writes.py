@@ -343,7 +343,8 @@ async def miss_fenced_write(cluster: Cluster, node_id: int) -> None:
     ballot = cluster.nodes[via].ballots.next_ballot(highest)
     await accept_on(cluster, Record(ballot, ballot, True, b"weak"), [0, 1, 2])
     assert [tokens is None for tokens in fences_on_disk(cluster)] == [number == node_id for number in range(3)]
-    assert isinstance(await cluster.put(via, b"another key", b"heard by all", needed=3), WriteOk)
+    for coordinator in range(3):  # Only replies report a node's commits, and the primary replies to forwarded writes.
+        assert isinstance(await cluster.put(coordinator, b"another key", b"heard by all", needed=3), WriteOk)
 
 
 @pytest.mark.parametrize("missed", quick_first(1, [0, 1, 2]))
