@@ -25,7 +25,7 @@ from kvstore.backends.cluster.transport.pipeline import SHARED_CALLS_MAX
 from kvstore.client.async_client import AsyncClient
 from tests.support.client_helpers import wait_for_routing_table
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until
-from tests.support.http_client import FAILOVER_TIMEOUT_S, Client, wait_all_alive
+from tests.support.http_client import FAILOVER_TIMEOUT_S, Client, clients_for, wait_all_alive
 from tests.support.relay import Relay
 from tests.support.tiers import extended
 
@@ -78,6 +78,11 @@ async def test_routed_writes_reach_their_primaries_without_forwarding(
     request: pytest.FixtureRequest, size: str
 ) -> None:
     cluster: ClusterHarness = request.getfixturevalue(size)
+    with clients_for(cluster) as clients:
+        wait_until(
+            lambda: all(client.call("GET", "/v1/cluster").json()["shared_orders"] for client in clients.values()),
+            "all nodes to use the shared order",
+        )
     async with routed_client(cluster.endpoints) as client:
         before = forwarded_writes(cluster)
         coordinators: Counter[str | None] = Counter()
@@ -92,7 +97,9 @@ async def test_routed_writes_reach_their_primaries_without_forwarding(
             await client.put(f"routed/{number}", "v")
         unrouted = forwarded_writes(cluster) - before
 
-    assert set(coordinators) == ({"n1"} if size == "cluster3" else set(cluster.names))
+    replicas = [_replica_names(cluster, f"routed/{number}") for number in range(WRITES)]
+    assert coordinators == Counter(names[0] for names in replicas)
+    assert len(coordinators) == len(set(map(frozenset, replicas))), "each replica set must have its own primary"
     assert routed == 0
     assert unrouted > WRITES / 2
 
