@@ -10,8 +10,10 @@ from collections.abc import Callable
 
 CHECK_INTERVAL_S = 0.5
 """The checks must be frequent enough to see the peak of a short burst."""
-MMAP_THRESHOLD_BYTES = 128 << 10
+MMAP_THRESHOLD_BYTES = 1 << 20
 """A block of at least this size gets its own memory mapping, which is returned to the system when the block is freed.
+
+A new mapping costs a page fault for each page, so the threshold is as large as the messages of most rounds.
 """
 TRIM_THRESHOLD_BYTES = 8 << 20
 """A heap keeps this much free memory at its end, so that small requests do not make it shrink and grow."""
