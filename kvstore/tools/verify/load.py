@@ -247,7 +247,7 @@ class LoadGenerator:
             await workload.step(worker)
 
     def _new_client(self, addresses: Sequence[str], timeout_s: float) -> AsyncClient:
-        return AsyncClient(self.plan.open_store(addresses, timeout_s))
+        return AsyncClient(self.plan.open_store(addresses, timeout_s), consistency="strong")
 
     def _new_worker(self, workload: str, workload_index: int, number: int) -> WorkloadClient:
         """Create a test client, and choose the nodes that it sends requests to.

@@ -131,7 +131,8 @@ async def _check_liveness(cluster: FaultyCluster, plan: RunPlan) -> list[str]:
     failures: list[str] = []
     for name in cluster.members:
         key = f"{plan.prefix}alive-{name}"
-        async with AsyncClient(plan.open_store([cluster.urls[name]], LIVENESS_TIMEOUT_S)) as client:
+        store = plan.open_store([cluster.urls[name]], LIVENESS_TIMEOUT_S)
+        async with AsyncClient(store, consistency="strong") as client:
             try:
                 await client.put(key, name, consistency="strong")
                 found = await client.get(key, consistency="strong")

@@ -58,7 +58,7 @@ async def unsupported_workloads(store: Store, workloads: Iterable[str], prefix: 
     The probes write keys under `prefix`. Raise NotAllowed if the credentials do not permit a probe.
     """
     refusals: dict[str, str] = {}
-    async with AsyncClient(store) as client:
+    async with AsyncClient(store, consistency="strong") as client:
         for name in (name for name in workloads if name in PROBES):
             try:
                 await client.put(f"{prefix}trial/write", "0")

@@ -118,7 +118,7 @@ class WorkloadClient:
 
     def __post_init__(self) -> None:
         self.process = next(self.journal.numbers)
-        self.client = AsyncClient(self.store)
+        self.client = AsyncClient(self.store, consistency="strong")
 
     def new_value(self) -> str:
         """Return a value that is unique in the run, so that a read identifies the write that it saw."""

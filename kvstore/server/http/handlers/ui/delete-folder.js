@@ -22,7 +22,7 @@ export function deleteFolderPage({ prefix = "" }) {
     let after = "";
     do {
       show(note(describeProgress(count(total, "key"))));
-      const response = await request(path, { prefix, after, timeout });
+      const response = await request(path, { prefix, after, consistency: "strong", timeout });
       total += response[field];
       after = response.next;
     } while (after !== undefined && content.isConnected);
