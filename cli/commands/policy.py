@@ -43,6 +43,8 @@ def _setting_options(command: Callable[..., None]) -> Callable[..., None]:
             "count": click.INT,
             "bytes": ParsedType("size", size(setting.minimum, setting.maximum)),
             "ms": ParsedType("period", parse_duration),  # If `30` meant seconds, a forgotten unit would lose history.
+            "choice": click.Choice(setting.choices),
+            "replicas": click.STRING,
         }[setting.unit]
         example = " Give a size such as 64KiB or 2MiB." if setting.unit == "bytes" else ""
         command = click.option(f"--{setting.flag}", type=kind, help=setting.description + example)(command)

@@ -1,16 +1,23 @@
-"""Policies, which turn on history, limit the size of values or set a quota for the keys with a prefix."""
+"""Policies, which turn on history, limit the size of values, set a quota or choose the consistency for a prefix."""
 
 from __future__ import annotations
 
 from functools import lru_cache
 from operator import attrgetter
+from typing import Any
 
-from msgspec import Struct, msgpack
+from msgspec import Struct, field, msgpack
 from msgspec.structs import asdict, replace
 
 from kvstore.cluster.model.coverage import FOREVER, Coverage, Period
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.cluster.model.policy_settings import KEEP_VERSIONS_MAX, QUOTA_SETTINGS, SETTINGS
+from kvstore.cluster.model.policy_settings import (
+    CONSISTENCY_SETTINGS,
+    KEEP_VERSIONS_MAX,
+    QUOTA_SETTINGS,
+    SETTINGS,
+    SettingValue,
+)
 
 POLICIES_KEY = REGISTER_PREFIX + b"policies"
 """The internal key that stores the PolicyTable."""
@@ -20,6 +27,7 @@ ENDED_PERIODS_MAX = 256
 _coverage_of = lru_cache(1_024)(Coverage.of)
 _NO_QUOTA = {setting.field: 0 for setting in QUOTA_SETTINGS}
 _quota_limits = attrgetter(*_NO_QUOTA)
+_consistency_settings = attrgetter(*(setting.field for setting in CONSISTENCY_SETTINGS))
 CHANGE_RETENTION_MS = 720_000
 """How long the table remembers that a prefix's policy changed, which is longer than any write may be retried."""
 HISTORY_NEEDS_SPACE = (
@@ -29,17 +37,29 @@ HISTORY_NEEDS_SPACE = (
 )
 
 
-class Policy(Struct, frozen=True):
-    """The settings for one prefix, which policy_settings.py describes. A setting of 0 is not set."""
+class Policy(Struct, frozen=True, omit_defaults=True):
+    """The settings for one prefix, which policy_settings.py describes. A setting of 0 is not set.
 
-    keep_versions: int = 0
+    The stored form always has the fields with a default factory, and the others only if they are set. So a policy
+    without consistency settings has the same bytes as in release 0.6.0, which ignores fields that it does not know.
+    """
+
+    keep_versions: int = field(default_factory=int)
     """The number of history entries of a key, including the current one."""
-    keep_for_ms: int = 0
+    keep_for_ms: int = field(default_factory=int)
     """How long an entry is kept after a newer one has replaced it."""
-    value_bytes_max: int = 0
-    keys_max: int = 0
+    value_bytes_max: int = field(default_factory=int)
+    keys_max: int = field(default_factory=int)
     """This field and the next are the quota."""
-    bytes_max: int = 0
+    bytes_max: int = field(default_factory=int)
+    consistency: SettingValue = 0
+    r: SettingValue = 0
+    w: SettingValue = 0
+    writes_need: SettingValue = 0
+
+    @property
+    def has_consistency_settings(self) -> bool:
+        return any(_consistency_settings(self))
 
     @property
     def has_quota(self) -> bool:
@@ -67,10 +87,14 @@ class PolicyUpdate(Struct, frozen=True):
     value_bytes_max: int | None = None
     keys_max: int | None = None
     bytes_max: int | None = None
+    consistency: SettingValue | None = None
+    r: SettingValue | None = None
+    w: SettingValue | None = None
+    writes_need: SettingValue | None = None
 
-    def given(self) -> dict[str, int]:
+    def given(self) -> dict[str, Any]:
         """Return the fields that the update sets or removes."""
-        return {field: value for field, value in asdict(self).items() if value is not None}
+        return {name: value for name, value in asdict(self).items() if value is not None}
 
 
 PolicyChange = Policy | PolicyUpdate | None
@@ -100,7 +124,7 @@ class PolicyTable(Struct, frozen=True):
         return msgpack.encode(self)
 
     def policy_of(self, key: bytes) -> Policy:
-        """Return the settings for a key. History and the size limit each come from the longest prefix that sets it.
+        """Return the settings for a key. Each one but the quota comes from the longest prefix that sets it.
 
         The quotas of all its prefixes apply to a key, and the result has their lowest limits.
         """

@@ -10,11 +10,17 @@ from typing import Literal
 
 from msgspec import Struct
 
+from kvstore.cluster.model.consistency import Level
+
 KEEP_VERSIONS_MAX = 1_000
 KEEP_FOR_S_MAX = 315_360_000
 """Ten years. A longer time is probably a mistake."""
 QUOTA_MAX = 1 << 52
 """The highest limit on keys or bytes. Every JSON parser reads it exactly."""
+REPLICA_COUNT_MAX = 255
+"""The highest `r` or `w` of a policy. In a cluster with fewer replicas, it means all of them."""
+SettingValue = int | str
+"""A number, or one of a setting's `choices`. 0 means that the setting is not set."""
 
 
 class PolicySetting(Struct, frozen=True, kw_only=True):
@@ -22,10 +28,15 @@ class PolicySetting(Struct, frozen=True, kw_only=True):
     """The name in Python and in JSON."""
     label: str
     """The name in the console's forms and tables."""
-    unit: Literal["count", "bytes", "ms"]
-    """The unit of the stored number and its range. A duration is in seconds in Python, and text like `30d` in JSON."""
+    unit: Literal["count", "bytes", "ms", "choice", "replicas"]
+    """The unit of the stored number and its range. A duration is in seconds in Python, and text like `30d` in JSON.
+
+    A "choice" is one of `choices`, and "replicas" is either one of them or a number.
+    """
     minimum: int = 1
-    maximum: int
+    maximum: int = 0
+    choices: tuple[str, ...] = ()
+    """The words that the setting accepts. They are the same in Python, in JSON and in the stored form."""
     inherited_with: str | None
     """A key gets this setting from the longest prefix that sets the named field of Policy.
 
@@ -53,6 +64,37 @@ class PolicySetting(Struct, frozen=True, kw_only=True):
         return 1000 if self.unit == "ms" else 1
 
 
+CONSISTENCY_SETTINGS = (
+    PolicySetting(
+        name="consistency",
+        label="Default consistency",
+        unit="choice",
+        choices=tuple(level.value for level in Level),
+        inherited_with="consistency",
+        description="The consistency level of requests that name none: strong, weak or eventual.",
+    ),
+    *(
+        PolicySetting(
+            name=name,
+            label=f"Default {kind} quorum",
+            unit="replicas",
+            maximum=REPLICA_COUNT_MAX,
+            choices=("one", "quorum", "all"),
+            inherited_with=name,
+            description=f"The number of replicas for {kind}s that name no {name}: a number, one, quorum or all.",
+        )
+        for name, kind in (("r", "read"), ("w", "write"))
+    ),
+    PolicySetting(
+        name="writes_need",
+        label="Writes need",
+        unit="choice",
+        choices=("strong", "quorum", "all"),
+        inherited_with="writes_need",
+        description="The minimum for every write: strong (the strong level), quorum (a w of at least a majority) or "
+        "all (a w of all replicas). A write that asks for less is refused.",
+    ),
+)
 SETTINGS = (
     PolicySetting(
         name="keep_versions",
@@ -95,5 +137,6 @@ SETTINGS = (
         inherited_with=None,
         description="The most bytes of keys, values and history that the prefix may hold.",
     ),
+    *CONSISTENCY_SETTINGS,
 )
 QUOTA_SETTINGS = tuple(setting for setting in SETTINGS if setting.is_quota)

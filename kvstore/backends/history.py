@@ -75,4 +75,4 @@ def to_public_policy(prefix: str, policy: Policy, usage: Usage | None = None) ->
 
 
 def to_stored_policy(listed: values.Policy) -> Policy:
-    return Policy(**{each.field: round(each.scale * (getattr(listed, each.name) or 0)) for each in SETTINGS})
+    return Policy(**{each.field: round(each.scale * (getattr(listed, each.name, None) or 0)) for each in SETTINGS})

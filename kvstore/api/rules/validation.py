@@ -18,7 +18,7 @@ from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
 from kvstore.cluster.model.operations import DIGITS_MAX, Action, AtomicOperation
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
-from kvstore.cluster.model.policy_settings import SETTINGS, PolicySetting
+from kvstore.cluster.model.policy_settings import SETTINGS, PolicySetting, SettingValue
 from kvstore.cluster.model.requests import ALWAYS, Condition, FencingToken
 from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
 from kvstore.values import Count
@@ -151,22 +151,28 @@ def value_size(size: int, bytes_max: int) -> None:
         raise TooLarge(f"Value too large: the limit is {bytes_max:,} bytes. Nothing was written.", limit=bytes_max)
 
 
-def policy(given: Mapping[PolicySetting, float | None], parameter: str = "policy") -> Policy:
+def policy(given: Mapping[PolicySetting, float | str | None], parameter: str = "policy") -> Policy:
     """Validate the settings of a policy, which are in their stored units."""
     update = policy_update({setting: value for setting, value in given.items() if value is not None}, parameter)
     return Policy(**update.given()).with_defaults()
 
 
-def policy_update(given: Mapping[PolicySetting, float | None], parameter: str = "policy") -> PolicyUpdate:
+def policy_update(given: Mapping[PolicySetting, float | str | None], parameter: str = "policy") -> PolicyUpdate:
     """Validate a change of some settings of a policy. None removes a setting."""
     if not given:
         raise invalid_parameter(parameter, f"set at least one of {', '.join(setting.name for setting in SETTINGS)}")
-    return PolicyUpdate(**{setting.field: _policy_setting(setting, value) for setting, value in given.items()})
+    fields: dict[str, Any] = {setting.field: _policy_setting(setting, value) for setting, value in given.items()}
+    return PolicyUpdate(**fields)
 
 
-def _policy_setting(setting: PolicySetting, value: float | None) -> int:
+def _policy_setting(setting: PolicySetting, value: float | str | None) -> SettingValue:
     if value is None:
         return 0
+    if isinstance(value, str) and value in setting.choices:
+        return str(value)  # It may be a Level.
+    if isinstance(value, str) or setting.unit == "choice":
+        allowed = ", ".join(setting.choices if setting.unit == "choice" else ("a whole number", *setting.choices))
+        raise invalid_parameter(setting.name, f"{value!a:.40} is not allowed; use one of these: {allowed}")
     if setting.unit == "ms":
         return time_ms(setting.name, value, setting.minimum / 1000, setting.maximum / 1000)
     return whole_number(setting.name, value, setting.minimum, setting.maximum)

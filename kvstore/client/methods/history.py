@@ -406,7 +406,7 @@ def _to_settings(**arguments: object) -> dict[PolicySetting, float | None]:
     return {
         setting: optional(_to_ms if setting.unit == "ms" else to_int, setting.name, arguments[setting.name])
         for setting in SETTINGS
-        if arguments[setting.name] is not UNSET
+        if arguments.get(setting.name, UNSET) is not UNSET
     }
 
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, defstruct, to_builtins
 
@@ -32,7 +32,7 @@ from kvstore.cluster.model.policies import (
     PolicyTable,
     PolicyUpdate,
 )
-from kvstore.cluster.model.policy_settings import QUOTA_SETTINGS, SETTINGS, PolicySetting
+from kvstore.cluster.model.policy_settings import CONSISTENCY_SETTINGS, QUOTA_SETTINGS, SETTINGS, PolicySetting
 from kvstore.cluster.model.restoration import OWNED
 from kvstore.cluster.model.timeline import RollbackStep
 from kvstore.server.auth.permissions import NameRange, Permission
@@ -40,7 +40,7 @@ from kvstore.server.http.handlers.copies import reject_copy_if_promoted
 from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import register_errors
+from kvstore.server.http.responses.failures import register_errors, require_upgraded_members
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 from kvstore.storage.ballot import version_text
@@ -61,6 +61,8 @@ def _body_type(name: str, method: str) -> type[Struct]:
         meta = documented(description)
         if setting.unit == "ms":
             kind, meta = str, documented(description, override={"anyOf": [{"use": "token lifetime"}, {"type": "null"}]})
+        elif setting.choices:
+            kind = Literal[setting.choices] if setting.unit == "choice" else kind | Literal[setting.choices]
         kind = kind | UnsetType | None if is_update else kind | None
         fields.append((setting.name, Annotated[kind, meta], UNSET if is_update else None))
     namespace = {"__doc__": f"The body of {method} /v1/policies."}
@@ -118,9 +120,9 @@ async def find_harms(context: RequestContext) -> Response:
     return json_response(to_builtins(harms))
 
 
-def _given_settings(body: Struct) -> dict[PolicySetting, int | None]:
+def _given_settings(body: Struct) -> dict[PolicySetting, int | str | None]:
     return {
-        setting: duration_ms(setting.name, value) if isinstance(value, str) else value
+        setting: duration_ms(setting.name, value) if setting.unit == "ms" and isinstance(value, str) else value
         for setting in SETTINGS
         if (value := getattr(body, setting.name)) is not UNSET
     }
@@ -128,6 +130,8 @@ def _given_settings(body: Struct) -> dict[PolicySetting, int | None]:
 
 async def _store_policy(context: RequestContext, change: Policy | PolicyUpdate) -> Response:
     prefix = context.params.prefix.encode()
+    if any(getattr(change, setting.field) for setting in CONSISTENCY_SETTINGS):
+        require_upgraded_members(context.service.view, "a policy with consistency, r, w or writes_need")
     before, after, unconfirmed = await _change_policy(context, change)
     (described,) = await _describe_with_usage(context, {prefix: after.by_prefix.get(prefix, NO_POLICY)})
     warnings = policy_warnings(before, after, prefix, change)
@@ -276,7 +280,8 @@ def _no_history() -> Problem:
 
 
 def _describe_setting(setting: PolicySetting) -> dict[str, Any]:
-    fields = {name: getattr(setting, name) for name in ("name", "label", "unit", "minimum", "maximum", "description")}
+    names = ("name", "label", "unit", "minimum", "maximum", "choices", "description")
+    fields = {name: getattr(setting, name) for name in names}
     return fields | {"usage_field": f"{setting.name.removesuffix('_max')}_used" if setting.is_quota else None}
 
 
@@ -285,7 +290,8 @@ def _describe_loss(loss: HistoryLoss) -> dict[str, Any]:
 
 
 def _describe_policy(prefix: bytes, policy: Policy) -> dict[str, Any]:
-    omitted = () if policy.has_quota else [setting.name for setting in QUOTA_SETTINGS]
+    omitted = [] if policy.has_quota else [setting.name for setting in QUOTA_SETTINGS]
+    omitted += [] if policy.has_consistency_settings else [setting.name for setting in CONSISTENCY_SETTINGS]
     settings = {name: value for name, value in settings_json(policy).items() if name not in omitted}
     return {"prefix": prefix.decode(), **settings}
 
