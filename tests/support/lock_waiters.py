@@ -23,7 +23,7 @@ def lock_managers_of(cluster: ClusterHarness, lock: str) -> tuple[str, ...]:
     """Return the lock's preference list. The first live node in the list is the lock manager."""
     with closing(Client(cluster.http_address("n1"))) as client:
         partitions = client.call("GET", "/v1/cluster/homes").json()["partitions"]
-    return tuple(partitions[partition_of(lock_key(lock), len(partitions))]["replicas"])
+    return tuple(partitions[partition_of(lock_key(lock), len(partitions))]["preference"])
 
 
 async def until(condition: Any, what: str) -> None:

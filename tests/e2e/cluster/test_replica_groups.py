@@ -13,7 +13,7 @@ def test_new_cluster_has_groups_with_one_primary_each_and_keeps_them_after_a_res
     with ClusterHarness(tmp_path, 6, zones=list("abcabc")) as cluster:
         with clients_for(cluster) as clients:
             placement = clients["n6"].call("GET", "/v1/cluster/homes").json()
-        replicas = [partition["replicas"] for partition in placement["partitions"]]
+        replicas = [partition["preference"] for partition in placement["partitions"]]
         assert list(Counter(map(frozenset, replicas)).values()) == [32, 32]
         primaries = Counter(names[0] for names in replicas)
         assert list(primaries.values()) == [32, 32]

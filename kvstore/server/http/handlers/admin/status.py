@@ -130,7 +130,8 @@ async def preference_lists(context: RequestContext) -> Response:
     topology = view.topology
     partitions = [
         {
-            "replicas": [topology.name_of(node_id) for node_id in node_ids if node_id in owners],
+            "replicas": [*map(topology.name_of, owners)],
+            "preference": [topology.name_of(node_id) for node_id in node_ids if node_id in owners],
             "arriving": topology.names(set(node_ids) - set(owners)),
         }
         for owners, node_ids in zip(topology.owners, map(view.preference_list, range(topology.partitions)), strict=True)

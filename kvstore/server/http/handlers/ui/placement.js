@@ -23,8 +23,8 @@ export function placementPage(_, caller) {
   ];
 }
 
-function roleOf(name, { replicas, arriving }) {
-  if (replicas.includes(name)) return replicas[0] === name ? "first" : "replica";
+function roleOf(name, { replicas, preference = replicas, arriving }) {
+  if (replicas.includes(name)) return preference[0] === name ? "first" : "replica";
   return arriving.includes(name) ? "arriving" : "none";
 }
 
