@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.reading.at_least import read_at_least
+from kvstore.cluster.coordination.reading.bounded_reads import BoundedReads
 from kvstore.cluster.coordination.reading.replicating_read import read_and_replicate
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.enforcement import PolicyEnforcer, operation_of
@@ -63,6 +64,7 @@ class RequestRouter:
         self._guard = guard
         self._quotas = guard.ledger
         self._now_s = services.context.clock.monotonic_s
+        self.bounded_reads = BoundedReads(services, coordinator.reader)
         self.enforcer = PolicyEnforcer(services, policies, coordinator, transact=self._execute)
         deliver = partial(self.transact, is_admitted=True)
         self.outbox = Outbox(services, coordinator, policies, self.enforcer, self._quotas, deliver, outbox_bytes_max)
@@ -99,7 +101,12 @@ class RequestRouter:
 
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
         """Start a read. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
-        if request.key in self._outbox_keys and request.level is not Level.STRONG:
+        if request.max_staleness_s is not None:
+            if (found := self.bounded_reads.read_cached(request)) is not None:
+                on_outcome(found)
+            else:
+                self._spawn(partial(self.bounded_reads.read_from_quorum, request), on_outcome, "bounded read")
+        elif request.key in self._outbox_keys and request.level is not Level.STRONG:
             self.outbox.begin_estimate(request, self._begin_replica_read, on_outcome)
         else:
             self._begin_replica_read(request, on_outcome)

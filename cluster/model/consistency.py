@@ -17,6 +17,10 @@ class Level(StrEnum):
     EVENTUAL = "eventual"
 
 
+BOUNDED = "bounded"
+"""What receipts show as the level of a read with a bound on staleness. A request chooses it only by giving a bound."""
+
+
 class QuorumTooSmall(ValueError):
     """The request's `r` or `w` is lower than its consistency level requires."""
 

@@ -131,6 +131,8 @@ class ReadRequest(msgspec.Struct, frozen=True, gc=False):
     """The minimum version that the read may return."""
     ignores_intent: bool = False
     """True if a weak read returns the old value of a locked key, without asking whether the transaction committed."""
+    max_staleness_s: float | None = None
+    """Lets a strong read without a fencing token return the result of one that began at most this long ago."""
 
 
 class ListRequest(msgspec.Struct, frozen=True, gc=False):
@@ -170,6 +172,8 @@ class ReadOk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """True if the record includes changes from this node's outbox. No replica has or will have its version."""
     change_version: int = 0
     """For an estimate, the provisional version of the latest change that it includes, if that is known."""
+    age_s: float = 0.0
+    """For a bounded read, the record reflects all strong writes that were acknowledged this long before the request."""
 
 
 class WriteOk(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):

@@ -6,7 +6,7 @@ import asyncio
 import time
 from typing import Protocol
 
-from kvstore.process.unpatched import monotonic
+from kvstore.process.unpatched import boot_time, monotonic
 
 
 class Clock(Protocol):
@@ -18,12 +18,16 @@ class Clock(Protocol):
     def monotonic_s(self) -> float:
         """Return the seconds since an arbitrary moment that is fixed for the life of the process."""
 
+    def boot_time_s(self) -> float:
+        """Return a monotonic time that, unlike monotonic_s(), also advances while the machine is suspended."""
+
 
 class SystemClock:
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
     monotonic_s = staticmethod(monotonic)
+    boot_time_s = staticmethod(boot_time)
 
 
 async def sleep_to_tick(clock: Clock, interval_s: float) -> float:

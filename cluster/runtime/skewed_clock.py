@@ -47,6 +47,9 @@ class SkewedClock:
         """Return the monotonic time of the base clock, without any offset."""
         return self._base.monotonic_s()
 
+    def boot_time_s(self) -> float:
+        return self._base.boot_time_s()
+
     def _reload(self) -> None:
         try:
             text = self._file.read_text(errors="replace").strip()

@@ -13,6 +13,8 @@ TTL_S_MIN = 0.1
 """The shortest TTL. With a shorter one, the value would often expire before the client gets the write's response."""
 TTL_S_MAX = 315_360_000.0
 """The longest TTL, ten years. A longer one is probably a mistake."""
+STALENESS_S_MAX = 86_400.0
+"""The longest bound on the staleness of a read, one day. A node can keep a deleted value in memory for that long."""
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
 """The content type of a value that is written without one."""
 CONTENT_TYPE_CHARACTERS_MAX = 256

@@ -28,8 +28,9 @@ from msgspec.structs import astuple, replace
 
 from kvstore.api.operations import ATOMIC, OPERATIONS, spec_of
 from kvstore.api.parsers.durations import parse_seconds
+from kvstore.api.rules import validation
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.backends.store import ListOptions
+from kvstore.backends.store import CallOptions, ListOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
 from kvstore.values import BatchStep, Compare, Count, Delete, Fence, Fencing, MaybeVersioned, Put, TxnStep
@@ -116,6 +117,16 @@ def to_header_text(name: str, argument: object) -> str:
     if not (text := to_text(name, argument)).isprintable():
         raise _invalid_argument(name, "the text must not contain control characters")
     return text
+
+
+def with_bound(options: CallOptions, max_staleness: object, **chosen: object) -> CallOptions:
+    """Return the options with a bound on staleness in place of the default level.
+
+    Raises BadRequest if the bound is invalid, or contradicts the options or the call's arguments in `chosen`.
+    """
+    validation.reject_with_bound(**chosen, r=options.r, w=options.w, idempotency_key=options.idempotency_key)
+    bound_s = validation.max_staleness_s(1000 * to_seconds("max_staleness", max_staleness))
+    return replace(options, consistency=None, max_staleness_s=bound_s)
 
 
 def to_seconds(name: str, argument: object) -> float:

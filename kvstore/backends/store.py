@@ -98,6 +98,8 @@ class CallOptions(Struct, frozen=True):
     """True if the entries that page() returns must have their values."""
     exempt_policies: tuple[bytes, ...] = ()
     """The prefixes whose quota and size limit do not apply to the puts of a strong batch. Only a copy sets this."""
+    max_staleness_s: float | None = None
+    """The bound on the staleness of a read or a batch of reads. A store may ignore it, and read at the strong level."""
 
 
 class ReceivedPage(Struct, frozen=True):

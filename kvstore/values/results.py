@@ -13,7 +13,7 @@ class Receipt(msgspec.Struct, frozen=True):
     """Describes how a request was served: at which consistency level, and by which replicas."""
 
     level: str | None = None
-    """The consistency level at which the request was served."""
+    """The consistency level at which the request was served, or "bounded" for a read with `max_staleness`."""
     n: int | None = None
     """The number of replicas that the key has."""
     needed: int | None = None
@@ -27,7 +27,11 @@ class Receipt(msgspec.Struct, frozen=True):
     epoch: int | None = None
     """The version number of the cluster's topology when the request was served."""
     age: float | None = None
-    """For a weak or eventual read, the age of the version in seconds. A strong write can be a minute younger."""
+    """For a weak or eventual read, the age of the version in seconds. A strong write can be a minute younger.
+
+    For a read with `max_staleness`, the proven age: the result reflects every strong write that was acknowledged more
+    than this many seconds before the read.
+    """
     hinted: bool = False
     """True if the node that received the write stored it as a hint, to deliver to the key's replicas later."""
     estimate: bool = False

@@ -74,6 +74,9 @@ class SimulatedClock:
     def monotonic_s(self) -> float:
         return self._began_s + self._loop.time() * self._rate
 
+    def boot_time_s(self) -> float:
+        return self.monotonic_s()
+
 
 class DiskFault(NamedTuple):
     """A delay of every commit, and possibly of every read. It is infinite if the disk hangs."""

@@ -42,9 +42,13 @@ class VirtualClock:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self.wall_step_ms = 0
+        self.suspended_s = 0.0
 
     def wall_ms(self) -> int:
         return WALL_START_MS + int(self._loop.time() * 1000) + self.wall_step_ms
 
     def monotonic_s(self) -> float:
         return self._loop.time()
+
+    def boot_time_s(self) -> float:
+        return self._loop.time() + self.suspended_s

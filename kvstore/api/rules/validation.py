@@ -128,6 +128,26 @@ def ttl_ms(duration_ms: float) -> int:
     return time_ms("ttl", duration_ms, limits.TTL_S_MIN, limits.TTL_S_MAX)
 
 
+def max_staleness_s(duration_ms: float) -> float:
+    """Validate the bound of a read, and return it in seconds. It is rounded down to whole milliseconds."""
+    time_ms("max-staleness", duration_ms, 0, limits.STALENESS_S_MAX)
+    return int(round(duration_ms, 6)) / 1000
+
+
+def reject_with_bound(**arguments: object) -> None:
+    """Raise BadRequest if a request with a bound on staleness has one of these arguments, which contradict a bound."""
+    for name, argument in arguments.items():
+        if argument is not None:
+            reason = f"a bound is a consistency choice of its own, and cannot be combined with `{name}`"
+            raise invalid_parameter("max-staleness", f"{reason}; leave out one of them")
+
+
+def require_only_gets(has_writes: bool) -> None:
+    """Raise BadRequest if a batch with a bound on staleness has writes, which its gets could miss."""
+    if has_writes:
+        raise invalid_parameter("max-staleness", "a batch with a bound may contain only gets; nothing was done")
+
+
 def lease_ms(duration_ms: float) -> int:
     """Validate the lease duration of a lock, and return it in whole milliseconds."""
     return time_ms("ttl", duration_ms, state.TTL_S_MIN, state.TTL_S_MAX)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence, Sized
 from typing import Any, Unpack, overload
 
 from kvstore.api.rules import validation
-from kvstore.backends.arguments import normalize_batch_operation, to_bytes, to_text
+from kvstore.backends.arguments import normalize_batch_operation, to_bytes, to_text, with_bound
 from kvstore.backends.store import BatchResults
 from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
 from kvstore.client.methods.overloads import BatchOptions
@@ -63,6 +63,7 @@ class AsyncBatches(ClientBase):
         *,
         consistency: Consistency | None = None,
         r: Count | None = None,
+        max_staleness: Duration | None = None,
         w: Count | None = None,
         idempotency_key: str | None = None,
         timeout: Duration | None = None,
@@ -77,6 +78,8 @@ class AsyncBatches(ClientBase):
                 batch with an `Incr` or an `Append` is strong.
             r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
                 strong level, and one at the others.
+            max_staleness: The bound on staleness, as for `get()`. The batch must contain only gets. The `age` in each
+                receipt is the highest of the batch.
             w: How many replicas must have the write on disk: a number, "one", "quorum" or "all". The default is a
                 majority at the strong level, and one at the others.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
@@ -95,9 +98,14 @@ class AsyncBatches(ClientBase):
             ReadFailed: The batch contains only reads, and it failed or timed out.
         """
         operations = [*operations]
+        if max_staleness is not None:
+            validation.require_only_gets(any(isinstance(each, Put | Delete | Incr | Append) for each in operations))
         if not consistency and any(issubclass(kind, Incr | Append) for kind in set(map(type, operations))):
             consistency = "strong"
         options = self._call_options(consistency, timeout, idempotency_key, r=r, w=w)
+        if max_staleness is not None:
+            fence = next((each.fence for each in operations if isinstance(each, Get) and each.fence is not None), None)
+            options = with_bound(options, max_staleness, consistency=consistency, fence=fence)
         steps = [*map(normalize_batch_operation, operations)]
         sent = [step for step in steps if not isinstance(step, BadRequest)]
         store = await self._open_store()
@@ -118,6 +126,7 @@ class AsyncBatches(ClientBase):
         *,
         consistency: Consistency | None = None,
         r: Count | None = None,
+        max_staleness: Duration | None = None,
         timeout: Duration | None = None,
     ) -> dict[str, Value]:
         """Read any number of keys, in as many batches as needed. The result is not a snapshot.
@@ -126,6 +135,7 @@ class AsyncBatches(ClientBase):
             keys: The keys to read.
             consistency: The consistency level, as for `batch()`.
             r: How many replicas must respond, as for `batch()`.
+            max_staleness: The bound on staleness, as for `get()`.
             timeout: The time limit of each batch. The default is the client's timeout.
 
         Returns:
@@ -140,7 +150,7 @@ class AsyncBatches(ClientBase):
         batch_keys = min(KEYS_PER_FIRST_READ, KEYS_PER_BATCH)
         while unread:
             gets = [Get(unread.pop()) for _ in range(min(batch_keys, len(unread)))]
-            results = await self.batch(gets, consistency=consistency, r=r, timeout=timeout)
+            results = await self.batch(gets, consistency=consistency, r=r, max_staleness=max_staleness, timeout=timeout)
             batch_keys = _keys_per_read([len(result.value) for result in results if isinstance(result, Value)])
             did_not_fit = []
             for get, result in zip(gets, results, strict=True):

@@ -18,6 +18,7 @@ from kvstore.backends.arguments import (
     to_json_bytes,
     to_text,
     to_version,
+    with_bound,
 )
 from kvstore.client.methods.atomic_operations import AsyncAtomicOperations
 from kvstore.client.methods.base import exists_as_version_mismatch
@@ -63,6 +64,7 @@ class AsyncKeys(AsyncAtomicOperations):
         fence: Fence | Fencing | None = None,
         consistency: Consistency | None = None,
         r: Count | None = None,
+        max_staleness: Duration | None = None,
         timeout: Duration | None = None,
     ) -> Value | None:
         """Read the value of a key.
@@ -79,6 +81,9 @@ class AsyncKeys(AsyncAtomicOperations):
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
             r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
                 strong level, and one at the others.
+            max_staleness: Lets the node answer from its memory, with a result that reflects every strong write that was
+                acknowledged more than this many seconds before the call. It replaces the client's level, and cannot be
+                combined with `consistency`, `r` or `fence`. A local file and etcd read at the strong level.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
@@ -93,6 +98,8 @@ class AsyncKeys(AsyncAtomicOperations):
         """
         operation = Get(to_text("a key", key), to_fence(fence))
         options = self._call_options(consistency, timeout, r=r)
+        if max_staleness is not None:
+            options = with_bound(options, max_staleness, consistency=consistency, fence=fence)
         if at_least is not None or newer_than is not None:
             min_version = optional(to_version, "at_least", at_least)
             known_version = optional(to_version, "newer_than", newer_than)
@@ -111,6 +118,7 @@ class AsyncKeys(AsyncAtomicOperations):
         *,
         consistency: Consistency | None = None,
         r: Count | None = None,
+        max_staleness: Duration | None = None,
         timeout: Duration | None = None,
     ) -> bool:
         """Check whether a key exists, without fetching its value.
@@ -120,6 +128,7 @@ class AsyncKeys(AsyncAtomicOperations):
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
             r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
                 strong level, and one at the others.
+            max_staleness: The bound on staleness, as for `get()`.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
@@ -131,6 +140,8 @@ class AsyncKeys(AsyncAtomicOperations):
         """
         key = to_text("a key", key)
         options = self._call_options(consistency, timeout, r=r)
+        if max_staleness is not None:
+            options = with_bound(options, max_staleness, consistency=consistency)
         return await (await self._open_store()).exists(key, options)
 
     async def put(
@@ -240,6 +251,7 @@ class AsyncKeys(AsyncAtomicOperations):
         fence: Fence | Fencing | None = None,
         consistency: Consistency | None = None,
         r: Count | None = None,
+        max_staleness: Duration | None = None,
         timeout: Duration | None = None,
     ) -> Decoded | None:
         """Read a key, and decode its value as JSON.
@@ -254,6 +266,7 @@ class AsyncKeys(AsyncAtomicOperations):
             fence: The fencing token to send, as for `get()`.
             consistency: The consistency level, as for `get()`.
             r: How many replicas must respond, as for `get()`.
+            max_staleness: The bound on staleness, as for `get()`.
             timeout: The time limit, as for `get()`.
 
         Returns:
@@ -263,7 +276,9 @@ class AsyncKeys(AsyncAtomicOperations):
             ValueError: The value is not valid JSON, or does not have the type.
             KvstoreError: The read failed, as for `get()`.
         """
-        found = await self.get(key, fence=fence, consistency=consistency, r=r, timeout=timeout)
+        found = await self.get(
+            key, fence=fence, consistency=consistency, r=r, max_staleness=max_staleness, timeout=timeout
+        )
         kind, default = type_and_default(type)
         decoded: Decoded | None = default if found is None else found.json(kind)
         return decoded

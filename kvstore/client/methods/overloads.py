@@ -20,6 +20,7 @@ class TxnOptions(TypedDict, total=False):
 class BatchOptions(TxnOptions, total=False):
     consistency: Consistency | None
     r: Count | None
+    max_staleness: Duration | None
 
 
 class ListingOptions(TypedDict, total=False):

@@ -322,11 +322,13 @@ class Client(SyncKeys):
         *,
         consistency: Consistency | None = None,
         r: Count | None = None,
+        max_staleness: Duration | None = None,
         timeout: Duration | None = None,
     ) -> dict[str, Value]:
         """Read any number of keys. See AsyncClient.get_many()."""
         wanted = distinct_keys(keys)  # A generator must run on the caller's thread, because it may use this client.
-        return self._run(partial(self._async.get_many, wanted, consistency=consistency, r=r, timeout=timeout))
+        get_many = partial(self._async.get_many, consistency=consistency, r=r, max_staleness=max_staleness)
+        return self._run(partial(get_many, wanted, timeout=timeout))
 
     @_documented_by(AsyncClient.put_many)
     def put_many(

@@ -13,6 +13,7 @@ from kvstore.api import paths
 from kvstore.api.headers.rate_limits import RENEWAL
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.operations import NEVER, OperationSpec, spec_of
+from kvstore.api.parsers.durations import duration_text
 from kvstore.api.paths import REGISTRATION
 from kvstore.backends.arguments import integers_of, to_bytes, ttl_seconds
 from kvstore.backends.cluster.node_request import UNDRAWN_KEY, Request, random_idempotency_key
@@ -26,6 +27,8 @@ _NEEDS_NO_QUOTING = re.compile(r"[A-Za-z0-9_.~/-]*").fullmatch
 
 def query_of(options: CallOptions, **extra: str | int | None) -> dict[str, str]:
     """Return the query parameters for the call options and for `extra`, leaving out those that are None."""
+    if options.max_staleness_s is not None:
+        extra["max-staleness"] = duration_text(options.max_staleness_s)
     has_versions = options.at_least is not None or options.newer_than is not None
     if not (extra or has_versions) and options.r is None and options.w is None:
         return {} if options.consistency is None else {"consistency": str(options.consistency)}

@@ -22,7 +22,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.operations import ATOMIC, CHANGES, NEVER, OperationSpec
 from kvstore.api.rules import validation
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency import BOUNDED, Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.usage import DEPTH_MAX
@@ -68,6 +68,7 @@ CACHED_QUERIES_MAX = 1_024
 """How many parsed queries each route caches. A few distinct queries make up nearly all traffic."""
 
 _TIMEOUT = re.compile(r"(?:^|&)timeout=([0-9a-z.]+)(?:&|$)")
+_NOT_WITH_BOUND = ("consistency", "r", "w", "idempotency")
 _RETRY_PARAMETERS = ("change_id", "retry_after_ms", "retry_at")
 
 
@@ -102,6 +103,8 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     """The oldest version of the key that the request may see, or 0 for no limit."""
     newer_than: int = 0
     """A read responds 304 unless the key's version is newer than this version. 0 means no such condition."""
+    max_staleness_s: float | None = None
+    """The bound of a read. Its `level` is then strong, which is how the node reads if it cannot prove the bound."""
     before: int = 0
     version: int | None = None
     at_ms: int = 0
@@ -127,7 +130,7 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
         """Return a copy of the parameters with the strong consistency level and quorums of at least a majority."""
         reads = max(self.reads_needed, majority)
         writes = max(self.writes_needed, majority)
-        return replace(self, level=Level.STRONG, reads_needed=reads, writes_needed=writes)
+        return replace(self, level=Level.STRONG, reads_needed=reads, writes_needed=writes, max_staleness_s=None)
 
 
 class QueryParser:
@@ -181,6 +184,8 @@ class QueryParser:
         """Return the consistency level that a rejected request asked for, or an empty string if that is unclear."""
         try:
             fields = _split(query)
+            if "max-staleness" in fields:
+                return BOUNDED
             return validation.level(fields["consistency"]) if "consistency" in fields else self._default_level
         except BadRequest:
             return ""
@@ -202,6 +207,9 @@ class QueryParser:
             for name, text in fields.items()
         }
         values["integers"] = tuple((name, values.pop(name)) for name in self._integers if name in values)
+        if "max-staleness" in values:
+            validation.reject_with_bound(**{name: values.get(name) for name in _NOT_WITH_BOUND})
+            values["consistency"] = Level.STRONG
         level = values.pop("consistency", Level.STRONG if values.get("snapshot") else self._default_level)
         if values.get("snapshot") and level is not Level.STRONG:
             raise invalid_parameter("snapshot", "a snapshot needs the strong level; leave out `consistency`")
@@ -216,7 +224,7 @@ class QueryParser:
         return QueryParams(level, reads, writes, **self._defaults | renamed)
 
 
-_FIELDS = {"timeout": "timeout_s", "ttl": "ttl_ms", "at": "at_ms", "since": "at_ms"}
+_FIELDS = {"timeout": "timeout_s", "ttl": "ttl_ms", "at": "at_ms", "since": "at_ms", "max-staleness": "max_staleness_s"}
 
 
 def query_parsers(level: Level) -> Mapping[str, QueryParser]:
@@ -224,7 +232,9 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
     page = ("prefix", "limit", "after")
     write = ("consistency", "w", "timeout", "idempotency")
     return {
-        "read": QueryParser("a read", ("consistency", "r", "timeout", "at-least", "newer-than"), level),
+        "read": QueryParser(
+            "a read", ("consistency", "r", "timeout", "at-least", "newer-than", "max-staleness"), level
+        ),
         "put": QueryParser("a put", (*write, "ttl", "keep-ttl", "at-least"), level),
         "delete": QueryParser("a delete", (*write, "at-least"), level),
         **{spec.name: _atomic_parser(spec, write) for spec in ATOMIC},
@@ -236,7 +246,7 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         "sweep": QueryParser("a delete by prefix", (*page, "all", "r", *write), level, limit=0),
         "watch": QueryParser("a watch", ("prefix", "values", "after", "heartbeat", "progress", "timeout"), level),
         "compare": QueryParser("a comparison with a copy", ("prefix",), level),
-        "batch": QueryParser("a batch", ("consistency", "r", "w", "timeout", "idempotency"), level),
+        "batch": QueryParser("a batch", ("consistency", "r", "w", "timeout", "idempotency", "max-staleness"), level),
         "listing": QueryParser(
             "a listing",
             (*page, "start", "end", "reverse", "delimiter", "values", "snapshot", "consistency", "r", "timeout"),
@@ -376,6 +386,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "w": _replica_count,
     "timeout": parse_timeout,
     "ttl": parse_ttl,
+    "max-staleness": lambda text: validation.max_staleness_s(duration_ms("max-staleness", text)),
     **dict.fromkeys(("prefix", "after", "start", "end", "delimiter", "cursor", "retry_at", "accept_loss"), str),
     "depth": _depth,
     "limit": lambda text: validation.limit(_non_negative_integer("limit", text)),

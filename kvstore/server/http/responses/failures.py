@@ -10,6 +10,7 @@ from kvstore.api.failures.error_mapping import conflict_error, quota_error
 from kvstore.api.headers.sessions import version_lost_error
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model import requests
+from kvstore.cluster.model.consistency import BOUNDED
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.outbox import OutboxFull
 from kvstore.errors import Outcome
@@ -163,7 +164,9 @@ def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Excep
     else:
         problem = failure_problem(outcome, verb)
     acks = outcome.acks if isinstance(outcome, requests.Conflict) else getattr(outcome, "got", 0)
-    problem.receipt_header = format_receipt(view, request.level, request.needed, acks, getattr(outcome, "replicas", ()))
+    is_bounded = isinstance(request, requests.ReadRequest) and request.max_staleness_s is not None
+    level = BOUNDED if is_bounded else request.level
+    problem.receipt_header = format_receipt(view, level, request.needed, acks, getattr(outcome, "replicas", ()))
     return problem
 
 

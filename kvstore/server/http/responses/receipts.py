@@ -10,6 +10,7 @@ Node names contain only a-z, 0-9, '.' and '-', so nothing in the header needs es
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from math import ceil
 
 from kvstore.cluster.model.requests import DELIVERY_FLAGS, WriteOk
 from kvstore.server.member.cluster_view import ClusterView
@@ -54,5 +55,13 @@ def flag_fields(flags: Iterable[str]) -> str:
 
 def age_field(version_ms: int, now_ms: int) -> str:
     """Return the `age` field of a weak read's KV-Receipt header: the age in seconds of the returned version."""
-    age_ms = max(0, now_ms - version_ms)  # The writing node's clock may be slightly ahead of this node's.
+    return _age_field(max(0, now_ms - version_ms))  # The writing node's clock may be slightly ahead of this node's.
+
+
+def proven_age_field(age_s: float) -> str:
+    """Return the `age` field of a bounded read's KV-Receipt header. It is a guarantee, so it is rounded up."""
+    return _age_field(ceil(age_s * 1000))
+
+
+def _age_field(age_ms: int) -> str:
     return f", age={age_ms // 1000}.{age_ms % 1000:03}"

@@ -16,8 +16,8 @@ from kvstore.api.failures.error_mapping import expires_in_s
 from kvstore.api.idempotency.request_ids import LOGGED, from_uuid7
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.paths import COPY, VALUE_LENGTH
-from kvstore.api.rules.validation import invalid_parameter
-from kvstore.cluster.model.consistency import Level
+from kvstore.api.rules.validation import invalid_parameter, reject_with_bound
+from kvstore.cluster.model.consistency import BOUNDED, Level
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.operations import SetAction
 from kvstore.cluster.model.requests import (
@@ -50,9 +50,16 @@ from kvstore.server.http.parsing.conditions import (
 from kvstore.server.http.parsing.media_types import content_type_to_store, require_acceptable
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import key_problem, version_lost_problem
+from kvstore.server.http.responses.failures import key_problem, require_upgraded_members, version_lost_problem
 from kvstore.server.http.responses.problems import Problem
-from kvstore.server.http.responses.receipts import ESTIMATE, age_field, delivery_flags, flag_fields, format_receipt
+from kvstore.server.http.responses.receipts import (
+    ESTIMATE,
+    age_field,
+    delivery_flags,
+    flag_fields,
+    format_receipt,
+    proven_age_field,
+)
 from kvstore.server.http.responses.response import JSON_HEADERS, NOSNIFF, Response
 from kvstore.server.member.cluster_operations import OnOutcome
 from kvstore.server.member.cluster_view import ClusterView
@@ -62,6 +69,7 @@ from kvstore.storage.request_log import RequestId
 
 _SANDBOX = "Content-Security-Policy: sandbox\r\n"
 """The header that stops a stored HTML page from running scripts in this node's origin when a browser opens it."""
+BOUND_FEATURE = "a read with max-staleness"
 QUEUE_TICKETS_MAX = 16
 """The number of keys for which one connection remembers the client's queue ticket (the `KV-Turn` header). The limit
 bounds memory use.
@@ -121,6 +129,10 @@ def begin_get(context: RequestContext, body: bytes) -> None:
             context.parse_cache[cache_key] = parsed
     condition, fence = parsed
     read = ReadRequest(context.name, params.level, params.reads_needed, params.timeout_s, fence, params.at_least)
+    if params.max_staleness_s is not None:
+        reject_with_bound(fence=fence)
+        require_upgraded_members(context.service.view, BOUND_FEATURE)
+        read = replace(read, max_staleness_s=params.max_staleness_s)
     respond = partial(context.build_and_send, _read_response, context, read, condition)
     if context.service.budget.try_reserve(context, context.name):
         context.service.cluster.begin_read(read, respond)
@@ -295,9 +307,11 @@ def _read_response(
             raise version_lost_problem(view, read, found, has_session=context.session is not None)
         raise key_problem(view, read, found)
     record = found.record
-    level = read.level
-    receipt = format_receipt(view, level, read.needed, found.acks, found.replicas)
-    if record is not None and level is not Level.STRONG:
+    is_bounded = read.max_staleness_s is not None
+    receipt = format_receipt(view, BOUNDED if is_bounded else read.level, read.needed, found.acks, found.replicas)
+    if is_bounded:
+        receipt += proven_age_field(found.age_s)
+    elif record is not None and read.level is not Level.STRONG:
         receipt += age_field(unix_ms_of(record.version), context.service.wall_ms())
     if found.is_estimate:
         receipt += ESTIMATE

@@ -13,17 +13,20 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
-from kvstore.cluster.model.consistency import Level
+from kvstore.api.rules import validation
+from kvstore.cluster.model.consistency import BOUNDED, Level
 from kvstore.cluster.model.requests import DELIVERY_FLAGS
 from kvstore.server.http.handlers.copies import exempt_policies, reject_copy_if_promoted
-from kvstore.server.http.handlers.keys.kv import reparse_query
+from kvstore.server.http.handlers.keys.kv import BOUND_FEATURE, reparse_query
 from kvstore.server.http.handlers.multi_key.batch_parsing import CHANGE_NAMES, ReceivedOperation, parse_batch, summarize
 from kvstore.server.http.handlers.multi_key.batch_run import prepare_run
 from kvstore.server.http.idempotency.replication import FirstAttempt, not_replicated, replicate_keys, time_left_s
+from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.receipts import batch_receipt, flag_fields
+from kvstore.server.http.responses.failures import require_upgraded_members
+from kvstore.server.http.responses.receipts import batch_receipt, flag_fields, proven_age_field
 from kvstore.server.http.responses.response import REPLAYED, Response, json_response
 from kvstore.storage.ballot import NONE
 
@@ -34,6 +37,8 @@ async def post_batch(context: RequestContext) -> Response:
     exempted = exempt_policies(context)
     operations = parse_batch(await context.read_body(BATCH_BODY_BYTES_MAX))
     reparse_query(context)
+    if context.params.max_staleness_s is not None:
+        _check_bounded(context, operations)
     is_weak_by_default = context.params.level is not Level.STRONG and "consistency=" not in context.query
     if is_weak_by_default and any(summarize(operation).op in CHANGE_NAMES for operation in operations):
         context.upgrade_to_strong()  # The node's default level never weakens an increment or an append.
@@ -46,10 +51,20 @@ async def post_batch(context: RequestContext) -> Response:
         run = await prepare_run(context, operations)
         context.audit_entries = run.audit_entries(operations)
         results = await run.results(operations, exempted)
-    receipt = batch_receipt(service.view, params.level, _replicas_needed(operations, params))
+    is_bounded = params.max_staleness_s is not None
+    receipt = batch_receipt(service.view, BOUNDED if is_bounded else params.level, _replicas_needed(operations, params))
+    if is_bounded:
+        receipt += proven_age_field(run.highest_age_s)
     if params.level is not Level.STRONG:  # Each result has the flags of its own write.
         receipt += flag_fields(flag for flag in DELIVERY_FLAGS if any(flag in result for result in results))
     return json_response({"results": results}, headers=f"KV-Receipt: {receipt}\r\n")
+
+
+def _check_bounded(context: RequestContext, operations: Sequence[ReceivedOperation]) -> None:
+    """Check a batch that has a bound on staleness. The replay for an idempotency key would not keep that bound."""
+    validation.reject_with_bound(**{str(IDEMPOTENCY_KEY): context.request.headers.get(IDEMPOTENCY_KEY)})
+    validation.require_only_gets(any(summarize(each).op in ("put", "delete", *CHANGE_NAMES) for each in operations))
+    require_upgraded_members(context.service.view, BOUND_FEATURE)
 
 
 async def replicate_replayed(context: RequestContext, first: FirstAttempt) -> Response:

@@ -126,7 +126,11 @@ def parse_operation(
         reject_fields(operation, tuple(INCR.integers))
     if operation.op == "get":
         reject_fields(operation, (*_PUT_ONLY_FIELDS, "if_match", "create"))
-        return ReadRequest(key, level, params.reads_needed, params.timeout_s, parse_fence_field(operation, level))
+        fence = parse_fence_field(operation, level)
+        if (bound_s := params.max_staleness_s) is None:
+            return ReadRequest(key, level, params.reads_needed, params.timeout_s, fence)
+        validation.reject_with_bound(fence=fence)
+        return ReadRequest(key, level, params.reads_needed, params.timeout_s, max_staleness_s=bound_s)
     if operation.op == "delete":
         reject_fields(operation, _PUT_ONLY_FIELDS)
         value = None

@@ -138,6 +138,8 @@ class BatchRun:
         self._clock = loop.time
         self._started_s = self._clock()
         self._response_bytes_left = RESPONSE_BYTES_MAX
+        self.highest_age_s = 0.0
+        """The highest proven age among the results of bounded reads."""
         self._results: list[Result] = []
         self._ready: deque[IndexedRequest] = deque()
         """Operations that can start, because no earlier operation on their key is unfinished."""
@@ -463,6 +465,8 @@ class BatchRun:
         return result if self._params.level is Level.STRONG else result | {"estimate": 1}
 
     def _read_result(self, request: ReadRequest, outcome: ReadOk) -> Result:
+        if outcome.age_s:
+            self.highest_age_s = max(self.highest_age_s, outcome.age_s)
         record = outcome.record
         if record is None or record.value is None:
             raise Problem("not-found", "Not found: the key does not exist.", outcome="none")
