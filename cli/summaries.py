@@ -29,7 +29,7 @@ SUMMARIES_BY_HEADING = {
     "Manage history and space": {
         "history": "Show who changed KEY or the keys with a prefix, when and how.",
         "rollback": "Restore an earlier value of KEY, or of all keys with a prefix.",
-        "policy": "Set the history, value size limit and quota of a prefix.",
+        "policy": "Set the history, size limit, quota and consistency of a prefix.",
         "usage": "Show what takes the space under PREFIX.",
     },
     "Administer a cluster": {

@@ -1,4 +1,4 @@
-"""The `policy` commands, which turn on history, limit the size of values and set a quota for a prefix."""
+"""The `policy` commands, which set the history, value size limit, quota and consistency of a prefix."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ import click
 from kvstore.api.parsers.durations import parse_duration, shortest_duration_text
 from kvstore.api.parsers.text_values import size
 from kvstore.cli.common.connect import with_client
+from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import KEY, DashArgumentCommand, ParsedType, store_options, timed_store_options
+from kvstore.cli.common.options import COUNT, KEY, DashArgumentCommand, ParsedType, store_options, timed_store_options
 from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, show_rows
 from kvstore.cli.common.terminal.progress import showing_client_log
-from kvstore.cluster.model.policy_settings import QUOTA_SETTINGS, SETTINGS
+from kvstore.cluster.model.policy_settings import CONSISTENCY_SETTINGS, QUOTA_SETTINGS, SETTINGS
 from kvstore.values import Policy
 
 if TYPE_CHECKING:
@@ -25,16 +26,22 @@ Result = TypeVar("Result")
 _FLAGS = [setting.flag for setting in SETTINGS]
 _QUOTA_FIELDS = (*(setting.name for setting in QUOTA_SETTINGS), "keys_used", "bytes_used")
 """The fields that are shown only if there is a quota."""
+_CONSISTENCY_FIELDS = tuple(setting.name for setting in CONSISTENCY_SETTINGS)
+"""The fields that are shown only if one of them is set."""
 
 
 @click.group("policy")
 @store_options
 def policy_command() -> None:
-    """Set the history, value size limit and quota of a prefix.
+    """Set the history, size limit, quota and consistency of a prefix.
 
     Managing a policy requires the admin permission for its prefix. A change needs a majority, and warns about the
     members that have missed it.
     """
+
+
+def _option_name(flag: str) -> str:
+    return f"-{flag}" if len(flag) == 1 else f"--{flag}"
 
 
 def _setting_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -44,15 +51,16 @@ def _setting_options(command: Callable[..., None]) -> Callable[..., None]:
             "bytes": ParsedType("size", size(setting.minimum, setting.maximum)),
             "ms": ParsedType("period", parse_duration),  # If `30` meant seconds, a forgotten unit would lose history.
             "choice": click.Choice(setting.choices),
-            "replicas": click.STRING,
+            "replicas": COUNT,
         }[setting.unit]
         example = " Give a size such as 64KiB or 2MiB." if setting.unit == "bytes" else ""
-        command = click.option(f"--{setting.flag}", type=kind, help=setting.description + example)(command)
+        command = click.option(_option_name(setting.flag), type=kind, help=setting.description + example)(command)
     return command
 
 
 def _no_setting_error(flags: list[str]) -> click.UsageError:
-    return click.UsageError(f"Give --{', --'.join(flags[:-1])} or --{flags[-1]}. Nothing was changed.")
+    *others, last = map(_option_name, flags)
+    return click.UsageError(f"Give {', '.join(others)} or {last}. Nothing was changed.")
 
 
 @policy_command.command("set", cls=DashArgumentCommand)
@@ -92,7 +100,7 @@ def update_command(options: CliOptions, /, prefix: str, unset: tuple[str, ...], 
     changes = {name: value for name, value in settings.items() if value is not None}
     for setting in unset:
         if changes.setdefault(setting.replace("-", "_"), None) is not None:
-            raise click.UsageError(f"Give either --{setting} or --unset {setting}. Nothing was changed.")
+            raise click.UsageError(f"Give either {_option_name(setting)} or --unset {setting}. Nothing was changed.")
     if not changes:
         raise _no_setting_error([*_FLAGS, "unset"])
     _change(options, lambda client: client.update_policy(prefix, **changes, timeout=options.timeout), "updating")
@@ -105,6 +113,22 @@ def _with_warnings(options: CliOptions, call: Callable[[AsyncClient], Awaitable[
 
 def _change(options: CliOptions, call: Callable[[AsyncClient], Awaitable[Policy]], verb: str) -> None:
     policy = _with_warnings(options, call, verb)
+    show_fields(_policy_fields(policy, _columns([policy])), options.output)
+
+
+@policy_command.command("show", cls=DashArgumentCommand)
+@click.argument("prefix", type=KEY)
+@timed_store_options
+@click.pass_obj
+def show_command(options: CliOptions, prefix: str) -> None:
+    """Show the policy of PREFIX, without the settings that it inherits from shorter prefixes."""
+    policies = with_client(options, lambda client: client.policies(timeout=options.timeout))
+    if (policy := next((each for each in policies if each.prefix == prefix), None)) is None:
+        raise CommandFailed(
+            f"Not found: the prefix {escape_unprintable(prefix)!r} has no policy that you may administer; "
+            "`kvstore policy list` shows the existing ones",
+            ExitCode.NOT_FOUND,
+        )
     show_fields(_policy_fields(policy, _columns([policy])), options.output)
 
 
@@ -133,7 +157,9 @@ def remove_command(options: CliOptions, prefix: str) -> None:
 
 def _columns(policies: list[Policy]) -> list[str]:
     has_quota = any(getattr(policy, setting.name) for policy in policies for setting in QUOTA_SETTINGS)
-    return [name for name in Policy.__struct_fields__ if has_quota or name not in _QUOTA_FIELDS]
+    has_consistency = any(getattr(policy, name) for policy in policies for name in _CONSISTENCY_FIELDS)
+    hidden = (*(() if has_quota else _QUOTA_FIELDS), *(() if has_consistency else _CONSISTENCY_FIELDS))
+    return [name for name in Policy.__struct_fields__ if name not in hidden]
 
 
 def _policy_fields(policy: Policy, columns: list[str]) -> dict[str, Any]:

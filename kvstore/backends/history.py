@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Any, Protocol
 
 from kvstore import values
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
@@ -75,4 +75,9 @@ def to_public_policy(prefix: str, policy: Policy, usage: Usage | None = None) ->
 
 
 def to_stored_policy(listed: values.Policy) -> Policy:
-    return Policy(**{each.field: round(each.scale * (getattr(listed, each.name, None) or 0)) for each in SETTINGS})
+    fields: dict[str, Any] = {
+        setting.field: round(value * setting.scale) if setting.unit == "ms" else value
+        for setting in SETTINGS
+        if (value := getattr(listed, setting.name))
+    }
+    return Policy(**fields)

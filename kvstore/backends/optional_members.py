@@ -41,10 +41,14 @@ def optional_member(store: Store, select: Callable[[FullStore], T]) -> T | None:
 def history_store_of(store: Store, timeout_s: float | None) -> HistoryStore:
     """Return a store's history interface, whose calls have this timeout. Raise Unsupported if the store has none."""
     if (history_store := optional_member(store, lambda full: full.history_store)) is None:
-        raise Unsupported(
-            "Unsupported feature: this store has no history and no policies. With an engine such as etcd, each client "
-            "writes directly, so nothing could enforce a policy for all of them. Nothing was done. "
-            "Use a kvstore cluster or a file.",
-            feature="history",
-        )
+        raise no_history_error()
     return history_store(store.timeout_s if timeout_s is None else timeout_s)
+
+
+def no_history_error() -> Unsupported:
+    return Unsupported(
+        "Unsupported feature: this store has no history, size limits or quotas. With an engine such as etcd, each "
+        "client writes directly, so nothing could enforce them for all clients. Nothing was done. "
+        "Use a kvstore cluster or a file.",
+        feature="history",
+    )

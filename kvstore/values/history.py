@@ -7,6 +7,7 @@ from typing import Literal
 
 import msgspec
 
+from kvstore.values.arguments import Consistency, Count
 from kvstore.values.json_decoding import ANY_JSON, Decoded, decode_json
 
 
@@ -130,7 +131,7 @@ class RollbackStep(msgspec.Struct, frozen=True):
 
 
 class Policy(msgspec.Struct, frozen=True):
-    """The history settings, size limit and quota of a prefix, as returned by `set_policy()` and `policies()`."""
+    """The settings of a prefix, as returned by `set_policy()` and `policies()`."""
 
     prefix: str
     """The policy applies to the keys that start with this text."""
@@ -148,6 +149,14 @@ class Policy(msgspec.Struct, frozen=True):
     """The number of keys with the prefix, or None if the policy has no quota."""
     bytes_used: int | None = None
     """The bytes that count toward `bytes_max`, or None if the policy has no quota."""
+    consistency: Consistency | None = None
+    """The consistency level of requests that name none, or None if the policy does not set it."""
+    r: Count | None = None
+    """The number of replicas for reads that name no `r`, or None if the policy does not set it."""
+    w: Count | None = None
+    """The number of replicas for writes that name no `w`, or None if the policy does not set it."""
+    writes_need: Literal["strong", "quorum", "all"] | None = None
+    """The minimum for every write, or None if the policy does not set one."""
 
 
 Policies = list[Policy]

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 from kvstore.backends.cluster.store import HttpStore
+from kvstore.backends.engines.policies import is_storable
 from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
 from kvstore.cli.common.locations import CopyLocation, addresses_where
 from kvstore.client.stores import member_addresses
@@ -15,6 +16,7 @@ from kvstore.server.auth.permissions import NameRange, Permission
 from kvstore.tools.backup.completeness import lost_data
 from kvstore.tools.backup.file import Backup
 from kvstore.tools.backup.prefix_filter import covers_prefix, own_policies, policies_under
+from kvstore.tools.copy.backup_source import CopySource
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.source_guard import SourceGuard
 from kvstore.tools.errors import is_token_rejected
@@ -106,10 +108,9 @@ async def require_policy_access(location: CopyLocation, store: StoreEndpoint, wa
         with suppress(NotAllowed):  # The check below explains which permission is missing.
             await store.policies()
     except Unsupported as error:
-        reason = "is older than 0.6.0; upgrade all its nodes" if location.kind == "cluster" else "is etcd"
         raise CommandFailed(
-            f"Unsupported feature: {role} has no policies, because it {reason}. Nothing was copied. "
-            "To copy only the keys, leave out --policies.",
+            f"Unsupported feature: {role} has no policies, because it is older than 0.6.0; upgrade all its nodes. "
+            "Nothing was copied. To copy only the keys, leave out --policies.",
             exit_code_of(error),
         ) from None
     if isinstance(store.store, HttpStore):
@@ -124,6 +125,18 @@ async def require_policy_access(location: CopyLocation, store: StoreEndpoint, wa
             )
         if not permissions.allows(Permission.ADMIN, b""):
             warn(f"policies of {role} for prefixes beyond its token's `admin` permission are ignored")
+
+
+async def require_storable_policies(source: CopySource) -> None:
+    """Raise CommandFailed if the source has a policy that a target on an engine cannot store."""
+    for prefix, policy in policies_under(source.prefix.encode(), await source.policies()).items():
+        if not is_storable(policy):
+            raise CommandFailed(
+                f"Unsupported feature: the policy of {prefix.decode()!r} has history, a size limit or a quota, which "
+                "TO cannot enforce because it is etcd. Nothing was copied. To copy only the keys, leave out "
+                "--policies.",
+                ExitCode.USAGE,
+            )
 
 
 async def rejects_token(endpoint: StoreEndpoint) -> bool:

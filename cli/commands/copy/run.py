@@ -24,6 +24,7 @@ from kvstore.cli.commands.copy.preconditions import (
     require_all_keys_in_backup,
     require_known_policy,
     require_policy_access,
+    require_storable_policies,
 )
 from kvstore.cli.common import signals
 from kvstore.cli.common.backups.files import check_backups, summarize_backup
@@ -193,7 +194,7 @@ class CopyJob:
             raise _command_error(
                 error, advice.for_credentials(error, location), f"Cannot open {location.role}: "
             ) from None
-        if self.with_policies and (self.only_checks or self.target.kind != "backup" or location.kind == "engine"):
+        if self.with_policies and (self.only_checks or self.target.kind != "backup"):
             await require_policy_access(location, endpoint, self._progress.print_line)
         if location is self.source or self.only_checks or self.deletes:
             self._read_access[location.role] = ReadAccess(location, endpoint)
@@ -231,9 +232,9 @@ class CopyJob:
             signals.state.change_status = UNFINISHED_BACKUP_STATUS
             backup = await save_file(source.store, self.prefix, self.timeout_s, path, report, key)
         else:
-            report.print_line(SCOPE_NOTICE)
+            report.print_line(POLICIES_SCOPE_NOTICE if self.with_policies else SCOPE_NOTICE)
             signals.state.change_status = UNFINISHED_BACKUP_STATUS
-            backup = await save(source, path, report, key)
+            backup = await save(source, path, report, key, with_policies=self.with_policies)
             signals.state.change_status = (
                 "the backup is written, but was not compared with FROM; use --check to compare"
             )
@@ -252,6 +253,8 @@ class CopyJob:
         """
         if self.with_policies and self.deletes and isinstance(source, StoreEndpoint):
             await require_known_policy(source, target)
+        if self.with_policies and self.target.kind == "engine":
+            await require_storable_policies(source)
         target_guard = TargetGuard(target, self._names, ignores_promotion=self.into_promoted)
         await target_guard.start()
         if isinstance(source, StoreEndpoint) and self.source.kind == self.target.kind != "file":

@@ -15,7 +15,7 @@ from kvstore.cli.common.admin.client import DiscoveredNodes, NodeStatus
 from kvstore.cli.common.admin.token_expiry import TIMEOUT_S, fetch_visible_tokens
 from kvstore.cli.common.terminal.output import note
 from kvstore.cluster.model.problems import StoreProblem
-from kvstore.errors import KvstoreError, Unsupported
+from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.server.problems.kinds import STORE_PROMOTED, Kind, as_text, by_severity
 from kvstore.server.problems.members import cluster_problems, local_problems, mixed_authentication
 from kvstore.server.problems.quotas import quota_problems, quotas_of
@@ -118,7 +118,7 @@ async def read_store_problems(store: Store) -> list[StoreProblem]:
 
     promotion = (await store.copy_state("", TIMEOUT_S).lineage()).promotion
     problems = [STORE_PROMOTED] if promotion and promotion.is_promoted else []
-    with suppress(Unsupported):  # An engine has no quotas.
+    with suppress(NotAllowed):  # The user of an engine may be unable to read the policies, which have no quotas.
         policies = await history_store_of(store, TIMEOUT_S).policies()
         problems += quota_problems(quotas_of(msgspec.to_builtins(policies)))
     return by_severity(problems)

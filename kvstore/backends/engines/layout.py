@@ -51,6 +51,8 @@ DELETED = RESERVED + b"deleted"
 EXPIRED = b'"expired"'
 """The value of the DELETED marker when a client deletes values because they have expired. It is otherwise empty."""
 PROMOTION = RESERVED + PROMOTION_KEY
+POLICIES = RESERVED + b"policies"
+"""The key that holds the consistency settings of all prefixes."""
 FORMAT = RESERVED + b"format"
 """The key that holds the version of the key layout."""
 

@@ -34,6 +34,7 @@ from kvstore.backends.engines.idempotency import IdempotencyRecord
 from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.leases import LeaseCache
 from kvstore.backends.engines.mirrors.revision_feed import RevisionFeed
+from kvstore.backends.engines.policies import EnginePolicies
 from kvstore.backends.engines.promotion import PromotionCondition
 from kvstore.backends.engines.reads import Moment, PageScanner
 from kvstore.backends.engines.server_clock import wall_ms
@@ -191,6 +192,9 @@ class EngineStore(LocalStore):
 
     def copy_state(self, prefix: str, timeout_s: float) -> EngineCopyState:
         return EngineCopyState(partial(self._call, timeout_s), prefix)
+
+    def history_store(self, timeout_s: float) -> EnginePolicies:
+        return EnginePolicies(partial(self._call, timeout_s))
 
     def reject_writes_if_promoted(self) -> None:
         self._promotion = PromotionCondition()

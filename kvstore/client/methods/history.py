@@ -6,14 +6,15 @@ The synchronous client shows these docstrings too, so they must not assume `awai
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from datetime import datetime
+from typing import Literal
 
 from msgspec import UNSET, UnsetType
 
 from kvstore.api.failures.space_advice import for_rollback
 from kvstore.api.rules import validation
-from kvstore.backends.arguments import optional, to_int, to_seconds, to_text, to_unix_ms, to_version
+from kvstore.backends.arguments import optional, to_int, to_replica_count, to_seconds, to_text, to_unix_ms, to_version
 from kvstore.backends.history import ChangesPage, HistoryPage, HistoryStore, PlanPage, PolicyResult
 from kvstore.backends.optional_members import history_store_of
 from kvstore.client.methods.history_gaps import GapHandler, GapReporter
@@ -24,6 +25,8 @@ from kvstore.cluster.model.policy_settings import SETTINGS, PolicySetting
 from kvstore.errors import ConditionFailed, KvstoreError, NotFound, OutcomeUnknown
 from kvstore.storage.ballot import parse_version
 from kvstore.values import (
+    Consistency,
+    Count,
     Delete,
     Duration,
     HistoryChange,
@@ -263,14 +266,20 @@ class AsyncHistory(AsyncKeys):
         value_bytes_max: int | None = None,
         keys_max: int | None = None,
         bytes_max: int | None = None,
+        consistency: Consistency | None = None,
+        r: Count | None = None,
+        w: Count | None = None,
+        writes_need: Literal["strong", "quorum", "all"] | None = None,
         timeout: Duration | None = None,
     ) -> Policy:
-        """Turn on history, limit the size of values or set a quota for a prefix, replacing the prefix's old policy.
+        """Set the history, size limit, quota and consistency of a prefix, replacing the prefix's old policy.
 
         The policy is stored with the data, and applies to every client's writes that start after the call returns. A
-        key with history accepts only strong writes. If prefixes are nested, history and the size limit each come from
-        the longest prefix that sets them, and all quotas apply. In a cluster, the call needs the admin permission for
+        key with history accepts only strong writes. If prefixes are nested, all quotas apply, and each other setting
+        comes from the longest prefix that sets it. In a cluster, the call needs the admin permission for
         the prefix, and a majority. A member that is cut off applies the earlier policy to its weak writes.
+
+        A file and etcd store `consistency`, `r`, `w` and `writes_need`, but are always strong.
 
         The logger `kvstore.client` gets a warning if a member has missed the change, if the call turns off a setting,
         or if nested policies hide each other's settings. To change only some settings, use `update_policy()`.
@@ -283,6 +292,12 @@ class AsyncHistory(AsyncKeys):
             value_bytes_max: The maximum size of a value in bytes. A write of a larger value raises `TooLarge`.
             keys_max: The most keys that the prefix may hold. A write beyond this quota raises `QuotaExceeded`.
             bytes_max: The quota for the bytes of the prefix's keys, values and history.
+            consistency: The consistency level of requests that name none: "strong", "weak" or "eventual". A client
+                with a level of its own names that level in each request.
+            r: The number of replicas for reads that name no `r`: a number, "one", "quorum" or "all".
+            w: The number of replicas for writes that name no `w`, in the same form.
+            writes_need: The minimum for every write: the "strong" level, or a `w` of "quorum" or "all". A write that
+                asks for less raises `BadRequest`.
             timeout: The time limit, as for `put()`.
 
         Returns:
@@ -290,7 +305,7 @@ class AsyncHistory(AsyncKeys):
 
         Raises:
             BadRequest: No setting is given, a setting is out of range, or the store already has 256 policies.
-            Unsupported: The store lacks this feature, as etcd does.
+            Unsupported: The store lacks a setting. etcd has only `consistency`, `r`, `w` and `writes_need`.
             NotApplied: The request was rejected or the store was unavailable, and the policy is unchanged.
             OutcomeUnknown: The policy may apply to only some writes. Repeat the call.
         """
@@ -301,6 +316,10 @@ class AsyncHistory(AsyncKeys):
             value_bytes_max=value_bytes_max,
             keys_max=keys_max,
             bytes_max=bytes_max,
+            consistency=consistency,
+            r=r,
+            w=w,
+            writes_need=writes_need,
         )
         policy = validation.policy(given)
         return _log_warnings(await (await self._history_store(timeout)).set_policy(prefix, policy))
@@ -314,6 +333,10 @@ class AsyncHistory(AsyncKeys):
         value_bytes_max: int | UnsetType | None = UNSET,
         keys_max: int | UnsetType | None = UNSET,
         bytes_max: int | UnsetType | None = UNSET,
+        consistency: Consistency | UnsetType | None = UNSET,
+        r: Count | UnsetType | None = UNSET,
+        w: Count | UnsetType | None = UNSET,
+        writes_need: Literal["strong", "quorum", "all"] | UnsetType | None = UNSET,
         timeout: Duration | None = None,
     ) -> Policy:
         """Change the given settings of a prefix's policy, and keep the others. A value of None removes a setting.
@@ -329,6 +352,10 @@ class AsyncHistory(AsyncKeys):
             value_bytes_max: The maximum size of a value in bytes.
             keys_max: The most keys that the prefix may hold.
             bytes_max: The most bytes of keys, values and history that the prefix may hold.
+            consistency: The consistency level of requests that name none.
+            r: The number of replicas for reads that name no `r`.
+            w: The number of replicas for writes that name no `w`.
+            writes_need: The minimum for every write: "strong", "quorum" or "all".
             timeout: The time limit, as for `put()`.
 
         Returns:
@@ -344,6 +371,10 @@ class AsyncHistory(AsyncKeys):
             value_bytes_max=value_bytes_max,
             keys_max=keys_max,
             bytes_max=bytes_max,
+            consistency=consistency,
+            r=r,
+            w=w,
+            writes_need=writes_need,
         )
         update = validation.policy_update(given)
         return _log_warnings(await (await self._history_store(timeout)).update_policy(prefix, update))
@@ -358,7 +389,6 @@ class AsyncHistory(AsyncKeys):
             The policies, in the byte order of their prefixes. Those with a quota have its usage.
 
         Raises:
-            Unsupported: The store lacks this feature, as etcd does.
             NotApplied: The request is not permitted, or the store is unavailable.
             ReadFailed: The read failed or timed out, and can safely be retried.
         """
@@ -402,16 +432,23 @@ def _log_warnings(result: PolicyResult) -> Policy:
     return policy
 
 
-def _to_settings(**arguments: object) -> dict[PolicySetting, float | None]:
+def _to_settings(**arguments: object) -> dict[PolicySetting, float | str | None]:
     return {
-        setting: optional(_to_ms if setting.unit == "ms" else to_int, setting.name, arguments[setting.name])
+        setting: optional(_CONVERTERS.get(setting.unit, to_int), setting.name, arguments[setting.name])
         for setting in SETTINGS
-        if arguments.get(setting.name, UNSET) is not UNSET
+        if arguments[setting.name] is not UNSET
     }
 
 
 def _to_ms(name: str, duration: object) -> float:
     return to_seconds(name, duration) * 1000
+
+
+_CONVERTERS: dict[str, Callable[[str, object], float | str]] = {
+    "ms": _to_ms,
+    "choice": to_text,
+    "replicas": to_replica_count,
+}
 
 
 def _to_key(key: object) -> str:

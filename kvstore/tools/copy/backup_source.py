@@ -113,7 +113,14 @@ async def save_file(
             return writer.finish()
 
 
-async def save(source: StoreEndpoint, path: Path, report: CopyReport, key: EncryptionKey | None = None) -> Backup:
+async def save(
+    source: StoreEndpoint,
+    path: Path,
+    report: CopyReport,
+    key: EncryptionKey | None = None,
+    *,
+    with_policies: bool = False,
+) -> Backup:
     """Write a backup of a store that does not support snapshots, encrypted with `key` if given.
 
     Each page is read at a different time, so the backup is not consistent across keys if the store is being written.
@@ -122,6 +129,8 @@ async def save(source: StoreEndpoint, path: Path, report: CopyReport, key: Encry
     offset_s = _monotonic_offset_s()
     version = ballot_of(now_ms, 0, 0)
     with BackupWriter(path, BackupHeader(secrets.token_hex(16), now_ms), key, source.prefix) as writer:
+        if with_policies and (policies := (await source.policies()).by_prefix):
+            writer.add_block([SnapshotEntry(POLICIES_KEY, version, PolicyTable.starting_at(now_ms, policies).encode())])
         async for page in source.pages():
             block = []
             for item in page:

@@ -24,9 +24,10 @@ from kvstore.api.failures.outages import OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import LIST_LIMIT_MAX, OPERATIONS_MAX, TTL_S_MIN
 from kvstore.backends.copy_state import CopyState
+from kvstore.backends.engines.store import EngineStore
 from kvstore.backends.halving import send_halving_if_too_large
 from kvstore.backends.history import to_stored_policy
-from kvstore.backends.optional_members import history_store_of, optional_member
+from kvstore.backends.optional_members import history_store_of
 from kvstore.backends.store import BatchResults, CallOptions, Store
 from kvstore.cluster.model.policies import Policy, PolicyTable
 from kvstore.cluster.runtime.workers import for_each_concurrently, in_batches
@@ -88,7 +89,7 @@ class StoreEndpoint:
         self._options = CallOptions("strong", timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s))
         self._ttl_s_min = TTL_S_MIN
         """The shortest TTL that the store accepts. An engine reports its own minimum when it rejects a shorter TTL."""
-        self._sends_touches = optional_member(store, lambda full: full.history_store) is not None
+        self._sends_touches = not isinstance(store, EngineStore)
         """Whether a new TTL is copied with a touch. A put would add the value to the history, and thus to a quota."""
         self.after_read: Callable[[Iterable[tuple[str, str]], bool], Awaitable[None]] | None = None
         """Is awaited before pages() or read() returns a result, and can prevent that by raising an error.

@@ -60,8 +60,11 @@ async def compare_policies(source: CopySource, target: CopySource, report: CopyR
 
 
 def _limits(policy: Policy) -> list[float]:
-    """Return the settings that can refuse a write, which are all but those of the history."""
-    return [getattr(policy, each.field) or inf for each in SETTINGS if each.inherited_with != "keep_versions"]
+    """Return the settings that can refuse a copy's write, which are the size limit and the quota.
+
+    A copy's writes are strong and name no `w`, so they meet any `writes_need`.
+    """
+    return [getattr(policy, each.field) or inf for each in SETTINGS if each.is_quota or each.unit == "bytes"]
 
 
 class PolicyCopier:

@@ -28,10 +28,10 @@ LARGE = "large " * 200
 def prefix(db: Client, address: str, key: str) -> Iterator[str]:
     """Yield a prefix without a policy, and remove the policies that the test sets."""
     try:
-        db.policies()
+        db.erase_history(key)
     except kvstore.Unsupported:
-        assert not address.startswith(("file:", "http://")), "A file and a cluster must have policies."
-        pytest.skip("The store has no policies.")
+        assert not address.startswith(("file:", "http://")), "A file and a cluster must have history."
+        pytest.skip("The store has no history.")
     yield key
     for policy in db.policies():
         db.remove_policy(policy.prefix)
@@ -404,12 +404,13 @@ def test_plan_leaves_the_sessions_of_a_consul_gateway_alone(db, prefix):
     assert plan(db, prefix, moment) == [("unknown", None, "owned")] * 3
 
 
-def test_store_without_policies_gives_the_reason(db, key):
-    if hasattr(db._async._store, "history_store"):
-        pytest.skip("The store has policies.")
+def test_store_without_history_gives_the_reason(db, address, key):
+    if not address.startswith("etcd"):
+        pytest.skip("The store has history.")
     for call in (
         lambda: texts(db, key),
         lambda: db.set_policy(key, keep_versions=2),
+        lambda: db.update_policy(key, consistency="weak", keys_max=2),
         lambda: db.erase_history(key),
         lambda: list(db.prefix_history(key)),
         lambda: db.erase_prefix_history(key),

@@ -213,11 +213,13 @@ def test_policies_need_the_admin_permission_for_the_whole_prefix(
 
 
 @pytest.mark.extended
-def test_etcd_is_rejected_before_anything_is_copied(cli: Cli, files: tuple[str, str], etcd: EtcdCluster) -> None:
+def test_history_for_etcd_is_rejected_before_anything_is_copied(
+    cli: Cli, files: tuple[str, str], etcd: EtcdCluster
+) -> None:
     write(files[0], Put("key", "1"))
-    for stores in ((files[0], etcd.address), (etcd.address, files[0])):
-        result = cli("copy", *stores, "--policies", "--delete")
-        assert (result.code, "has no policies, because it is etcd" in result.err) == (2, True)
+    set_policies(files[0], Policy("a/", keep_versions=2))
+    result = cli("copy", files[0], etcd.address, "--policies", "--delete")
+    assert (result.code, "TO cannot enforce because it is etcd" in result.err) == (2, True)
     assert (contents(etcd.address), contents(files[0]).keys()) == ({}, {"key"})
 
 

@@ -270,3 +270,26 @@ def test_page_works_with_the_most_policies_and_the_longest_prefixes(page: Page, 
     click(page, "New policy")
     save(page, prefix="one-more/", keys_max="5")
     expect(page.get_by_role("alert")).to_contain_text(f"already has {POLICIES_MAX} policies")
+
+
+def test_consistency_settings_are_set_shown_and_removed(page: Page, cluster: ClusterHarness) -> None:
+    change(cluster, "config/", keep_versions=10, keys_max=1_000)
+    open_policies(page)
+    click(page, "New policy")
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label(LABELS["consistency"], exact=True).select_option("weak")
+    dialog.get_by_label(LABELS["writes_need"], exact=True).select_option("quorum")
+    save(page, prefix="carts/", r="most", w="2")
+    expect(dialog.get_by_role("alert")).to_contain_text("one of these words: one, quorum, all")
+    save(page, r="quorum")
+    expect_success(page)
+    assert stored(cluster)["carts/"] == {"consistency": "weak", "r": "quorum", "w": 2, "writes_need": "quorum"}
+    expect(page.locator("tr", has_text="carts/")).to_contain_text("Default consistency: weak")
+    assert_fits_window(page)
+
+    action(page, "carts/", "Edit").click()
+    expect(dialog.get_by_label(LABELS["consistency"], exact=True)).to_have_value("weak")
+    dialog.get_by_label(LABELS["writes_need"], exact=True).select_option("")
+    save(page, w="")
+    expect_success(page)
+    assert stored(cluster)["carts/"] == {"consistency": "weak", "r": "quorum"}

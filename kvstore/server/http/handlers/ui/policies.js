@@ -7,7 +7,7 @@ import { badge, bar, button, card, destructiveButton, field, form, h, input, not
 import { number, parseSeconds, size } from "./format.js";
 import { live } from "./live.js";
 import { editPolicy, prefixName, readPolicies, removePolicy } from "./policy-changes.js";
-import { settingText } from "./policy-settings.js";
+import { isConsistencySetting, settingText } from "./policy-settings.js";
 import { fetchProblems, toneOf } from "./problems.js";
 import { sortableTable, sorted } from "./sorting.js";
 
@@ -20,11 +20,20 @@ function fullestShare(settings, policy) {
   return shares.length ? Math.max(...shares) : null;
 }
 
+/** The consistency settings share one column, because the table would otherwise be wider than the page. */
+const withOwnColumn = (settings) => settings.filter((setting) => !isConsistencySetting(setting));
+
+function consistencyCell(settings, policy) {
+  const given = settings.filter((setting) => isConsistencySetting(setting) && policy[setting.name]);
+  return given.length ? given.map(({ name, label }) => h("div", {}, `${label}: ${policy[name]}`)) : null;
+}
+
 function columnsFor(settings) {
   const amount = (value) => (typeof value === "string" ? parseSeconds(value) : value);
   return [
     { label: "Prefix", value: (policy) => policy.prefix },
-    ...settings.map(({ name, label }) => ({ label, value: (policy) => amount(policy[name]) })),
+    ...withOwnColumn(settings).map(({ name, label }) => ({ label, value: (policy) => amount(policy[name]) })),
+    { label: "Consistency", value: (policy) => policy.consistency ?? null },
     { label: "Usage", value: (policy) => fullestShare(settings, policy) },
     { label: "Actions" },
   ];
@@ -51,7 +60,8 @@ export function policiesPage({ prefix = "" }, caller) {
     const tone = (setting) => (problem && shareOf(setting, policy) === fullest ? toneOf(problem) : "");
     return [
       prefixName(policy.prefix),
-      ...settings.map((setting) => settingCell(setting, policy[setting.name])),
+      ...withOwnColumn(settings).map((setting) => settingCell(setting, policy[setting.name])),
+      consistencyCell(settings, policy),
       [
         quotasOf(settings, policy).map((setting) => usage(setting, policy, tone(setting))),
         problem && p(badge(toneOf(problem), problem.title)),

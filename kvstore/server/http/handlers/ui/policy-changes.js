@@ -64,6 +64,12 @@ function describeFailure(title, problem, unknown) {
   );
 }
 
+function settingControl(setting, value) {
+  if (setting.unit !== "choice") return input({ value });
+  const option = (choice) => h("option", { value: choice, selected: choice === value }, choice || "Not set");
+  return h("select", { ariaLabel: setting.label }, ["", ...setting.choices].map(option));
+}
+
 function settingField(setting, control) {
   const example = setting.unit === "bytes" && " Give a size such as 64 KiB or 2 MiB.";
   const help = h("small", { className: "quiet", id: `about-${setting.name}` }, setting.description, example);
@@ -76,7 +82,7 @@ export function editPolicy(page, settings, policy) {
   const permitted = coveredPrefixes(page.caller, "admin");
   const prefixInput = input({ value: permitted[0] });
   const initialTexts = settingTexts(settings, policy);
-  const inputs = new Map(settings.map((setting) => [setting, input({ value: initialTexts[setting.name] })]));
+  const inputs = new Map(settings.map((setting) => [setting, settingControl(setting, initialTexts[setting.name])]));
   const messages = h("div", {});
   let invalidInput = null;
   let lastSeen = policy;

@@ -23,7 +23,7 @@ export async function findHarms(caller, prefix, changes, { policies, settings })
   const effects = reported
     ? [sizeHarm(change, reported), reported.turns_history_on && historyHarm()]
     : [p("The node did not say whether this change makes writes fail.")];
-  const harms = await Promise.all([quotaHarms(change), ...effects]);
+  const harms = await Promise.all([quotaHarms(change), writesNeedHarm(change), ...effects]);
   return harms.flat().filter(Boolean);
 }
 
@@ -98,12 +98,23 @@ async function sizeHarm(change, { lowered_size_limit: lowered, may_inherit_size_
 }
 
 /** The statistics do not say which keys were written, so any recent weak write is a reason to ask. */
-async function historyHarm() {
+async function hasWeakWrites() {
   const { members } = await get("/v1/stats").catch(() => ({ members: [] }));
   const isWeakWrite = ({ level, operation }) =>
     ["weak", "eventual"].includes(level) && !["get", "head"].includes(operation);
+  return members.some(({ figures }) => figures?.requests.some(isWeakWrite));
+}
+
+async function writesNeedHarm({ before, changes: { writes_need: needed } }) {
+  if (!needed || needed === before.writes_need || !(await hasWeakWrites())) return null;
+  const refused = needed === "strong" ? "the weak or eventual level" : `a w below "${needed}"`;
+  return p(`Writes to these keys that name ${refused} fail at once. The cluster is receiving weak or eventual ` +
+    "writes, possibly for other keys.");
+}
+
+async function historyHarm() {
   return (
-    members.some(({ figures }) => figures?.requests.some(isWeakWrite)) &&
+    (await hasWeakWrites()) &&
     p("This turns history on, so weak and eventual writes to these keys fail at once. The cluster is receiving such " +
       "writes, possibly for other keys.")
   );

@@ -7,6 +7,8 @@ const SUFFIXES = {
 };
 const KINDS = { bytes: "a size in whole bytes", ms: "a number with a unit (ms, s, m, h or d)" };
 
+export const isConsistencySetting = (setting) => setting.choices?.length > 0;
+
 const suffixesOf = (setting) => Object.entries(SUFFIXES[setting.unit] ?? { "": 1 });
 
 /** Return the exact text of a setting's value, which is empty if it is not set. */
@@ -19,6 +21,7 @@ export function settingText(setting, value) {
 /** Return the value as the node would list it, null for an empty text, or undefined for an invalid one. */
 export function parseSetting(setting, text) {
   if (!text.trim()) return null;
+  if (setting.choices?.includes(text.trim())) return text.trim();
   // A duration is case-sensitive, because "6M" may be meant as months.
   const normalize = (suffix) => (setting.unit === "ms" ? suffix : suffix?.toLowerCase());
   const [, whole, fraction = "", typed] = text.trim().match(/^(\d+)(?:\.(\d+))?\s*([a-z]*)$/i) ?? [];
@@ -33,7 +36,8 @@ export function parseSetting(setting, text) {
 
 export function describeValidInput(setting) {
   const range = `from ${settingText(setting, setting.minimum)} to ${settingText(setting, setting.maximum)}`;
-  return `${setting.label} must be ${KINDS[setting.unit] ?? "a whole number"} ${range}.`;
+  const words = isConsistencySetting(setting) ? `, or one of these words: ${setting.choices.join(", ")}` : "";
+  return `${setting.label} must be ${KINDS[setting.unit] ?? "a whole number"} ${range}${words}.`;
 }
 
 /** Return the text of each setting of a policy by name. */
