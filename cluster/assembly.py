@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
+from typing import cast
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.driver import ProtocolContext
@@ -22,6 +23,7 @@ from kvstore.cluster.coordination.forwarding.primary_handoff import PrimaryHando
 from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.reading.listing import KeyLister
 from kvstore.cluster.coordination.reading.range_comparison import slices_of_digests
+from kvstore.cluster.coordination.reading.replicating_read import ReadFunction
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.weak_writing.displaced_writes import DisplacedWrites
@@ -48,6 +50,7 @@ from kvstore.cluster.monitors.agreed_time import AgreedTime
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.monitors.sickness import SicknessMonitor
+from kvstore.cluster.outbox.listings import OutboxListings
 from kvstore.cluster.outbox.sweeper import MarkerSweeper
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.quotas.guard import QuotaGuard
@@ -226,9 +229,6 @@ class NodeComponents(ABC):
         self.order_switch = OrderSwitch(self.services, self.primary_handoff, self.fast_path, self._send_heartbeats)
         deferred = self.displaced_writes.deferred
         self.lister = KeyLister(self.services, coordinator.read, self._announce_expiry, deferred)
-        self.snapshot_listings = SnapshotListings(
-            self.services, self.lister, announce_expiry=self._announce_expiry, deferred=deferred
-        )
         internal_keys = InternalKeys(self.services, coordinator, self.lister.page)
         self.locks = ClusterLocks(self.services, self.primary, internal_keys)
 
@@ -243,6 +243,15 @@ class NodeComponents(ABC):
             self.services, self.coordinator, self.transactions, self.policies, guard, self.hints_bytes_max
         )
         self.outbox = self.router.outbox
+        read = cast(ReadFunction, self.router.read)  # Only a fenced read has further outcomes.
+        self.listings = OutboxListings(self.outbox, self.lister, read)
+        self.snapshot_listings = SnapshotListings(
+            self.services,
+            self.lister,
+            announce_expiry=self._announce_expiry,
+            deferred=self.displaced_writes.deferred,
+            wait_for_outbox=self.listings.wait_for_ranges,
+        )
         self.marker_sweeper = MarkerSweeper(self.locks.registers)
 
     def _build_recovery(self) -> None:

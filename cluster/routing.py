@@ -17,6 +17,7 @@ from kvstore.cluster.history.enforcement import PolicyEnforcer, operation_of
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
+from kvstore.cluster.model.operations import SetAction
 from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import (
     FencedReadOutcome,
@@ -27,6 +28,7 @@ from kvstore.cluster.model.requests import (
     WriteOutcome,
     WriteRequest,
 )
+from kvstore.cluster.outbox.deletes import OrderedDeletes
 from kvstore.cluster.outbox.service import Outbox
 from kvstore.cluster.quotas.guard import QuotaGuard
 from kvstore.cluster.quotas.ledger import Charge
@@ -69,6 +71,8 @@ class RequestRouter:
         deliver = partial(self.transact, is_admitted=True)
         self.outbox = Outbox(services, coordinator, policies, self.enforcer, self._quotas, deliver, outbox_bytes_max)
         self._outbox_keys = self.outbox.store.by_key
+        outbox = self.outbox
+        self._deletes = OrderedDeletes(services, outbox.store, outbox.delivery, outbox.progress, self.write_above)
 
     # Callers first test whether there are any prefixes, which saves these calls in a cluster without policies.
 
@@ -133,7 +137,10 @@ class RequestRouter:
         self, request: WriteRequest, on_outcome: Callable[[Any], None], author: Author | None = None
     ) -> None:
         """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
-        if request.level is Level.STRONG and not self._has_lease():
+        if request.value is None and request.key in self._outbox_keys:
+            write = partial(self._confirm_and_write, author=author)
+            self._spawn(partial(self._deletes.delete, request, write), on_outcome, "delete after weak changes")
+        elif request.level is Level.STRONG and not self._has_lease():
             self._spawn(partial(self._confirm_and_write, request, author), on_outcome, "confirm the policies")
         elif (
             request.fence is not None
@@ -145,6 +152,8 @@ class RequestRouter:
             self._coordinator.begin_write(request, on_outcome)
 
     async def _confirm_and_write(self, request: WriteRequest, author: Author | None) -> WriteOutcome:
+        if request.level is not Level.STRONG or self._has_lease():
+            return await self._write_in_steps(request, author)
         left_s = await self._confirm_policies(request.key, request.needed, request.timeout_s)
         if not isinstance(left_s, float):
             return left_s
@@ -181,6 +190,11 @@ class RequestRouter:
         The writes are independent, and have no fencing tokens. `on_outcomes` is called as they finish, and reports each
         write exactly once. All of them time out `timeout_s` from now, regardless of their own timeouts.
         """
+        if self._outbox_keys and any(each.value is None and each.key in self._outbox_keys for each in requests):
+            for index, request in enumerate(requests):
+                report = partial(_report_one, index, on_outcomes)
+                self.begin_write(replace(request, timeout_s=timeout_s), report, author)
+            return
         if self._has_lease():
             self._begin_confirmed(requests, timeout_s, on_outcomes, author)
             return
@@ -248,6 +262,11 @@ class RequestRouter:
 
         `is_admitted` is for the changes in the outbox, which have passed their quotas already.
         """
+        if self._outbox_keys and (deleted := _deleted_keys(request)):
+            waited = await self.outbox.progress.wait_for_keys(deleted, request.timeout_s)
+            if isinstance(waited, ReplicasUnavailable):
+                return waited
+            request = replace(request, timeout_s=waited)
         if not self._has_lease():
             left_s = await self._confirm_policies(request.operations[0][0], request.needed, request.timeout_s)
             if not isinstance(left_s, float):
@@ -305,6 +324,11 @@ async def _await_outcome(begin: Callable[[Callable[[Outcome | Exception], None]]
     if isinstance(outcome, Exception):
         raise outcome
     return outcome
+
+
+def _deleted_keys(request: TransactionRequest) -> list[bytes]:
+    actions = ((key, operation.action) for key, operation in request.operations)
+    return [key for key, action in actions if isinstance(action, SetAction) and action.value is None]
 
 
 def _report_one(index: int, on_outcomes: OnOutcomes, outcome: Any) -> None:

@@ -22,6 +22,8 @@ RETIRED_RUNS_MAX = 100
 """The record of this many runs fits the 4 KiB that a full disk still accepts."""
 WINDOW_SLACK_MS = 1_000
 """By how much a delivery and the nodes' clocks can shift the time at which a key seems to have been created."""
+CANCELLED_MS = 1
+"""The expiry time that marks a change as cancelled. No request has it, because it is in 1970."""
 
 
 class ChangeRequest(Struct, frozen=True, gc=False):
@@ -67,6 +69,14 @@ class WaitingChange(Struct, frozen=True, array_like=True, gc=False):
         """The time of the provisional version, which does not go back with the node's clock."""
         return unix_ms_of(self.version) if self.version else self.created_ms
 
+    @property
+    def is_cancelled(self) -> bool:
+        return self.expires_at_ms == CANCELLED_MS
+
+    def cancelled(self) -> WaitingChange:
+        """Return a placeholder for the change. It is an expired increment by 0, so no release gives it an effect."""
+        return replace(self, action=AddAction("0"), expires_at_ms=CANCELLED_MS, ends_with_key=True, value_bytes=0)
+
     def is_overdue(self, now_ms: int) -> bool:
         return 0 < self.expires_at_ms <= now_ms
 
@@ -74,7 +84,7 @@ class WaitingChange(Struct, frozen=True, array_like=True, gc=False):
         """Return True if the change's TTL has run out, and the key has not outlived it. `record` is unexpired()."""
         if not self.is_overdue(now_ms):
             return False
-        if record is None or record.value is None:
+        if record is None or record.value is None or self.is_cancelled:
             return True
         return self.ends_with_key and record.created_ms >= self.expires_at_ms
 

@@ -13,9 +13,9 @@ A change that is dropped stays in the outbox until the markers have passed it, b
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
 
@@ -113,6 +113,10 @@ class Delivery:
         """The value of each marker that is known for certain, by process and partition."""
         self._busy: set[int] = set()
         self._batches = 0
+        self.sending: set[bytes] = set()
+        """The keys that the running batches may change."""
+        self._held: Counter[int] = Counter()
+        """The number of running weak deletes that may cancel each change. No batch takes such a change."""
         self._dropped_numbers: set[int] = set()
         """The changes in the outbox that will not be applied."""
         self.dropped = DroppedChanges()
@@ -126,6 +130,7 @@ class Delivery:
             while store.by_partition:
                 for batch in self._next_batches():
                     self._busy.update(batch.changes)
+                    self.sending.update(batch.by_key)
                     self._batches += 1
                     self._services.tasks.spawn(self._run_batch(batch), "deliver waiting changes")
                 await asyncio.sleep(PAUSE_S)
@@ -147,8 +152,10 @@ class Delivery:
 
     def _is_available(self, partition: int) -> bool:
         services = self._services
-        run = next(iter(self._store.by_partition[partition].values())).run
-        may_be_retired = run != self._run_id and (run, partition) not in self._markers
+        first = next(iter(self._store.by_partition[partition].values()))
+        if first.number in self._held:
+            return False
+        may_be_retired = first.run != self._run_id and (first.run, partition) not in self._markers
         if may_be_retired and not has_majority(services, services.trees.partition_of(RETIRED_RUNS_KEY)):
             return False
         return has_majority(services, partition)
@@ -157,9 +164,11 @@ class Delivery:
         waiting = self._store.by_partition[partition].values()
         run = next(iter(waiting)).run
         for change in takewhile(lambda change: change.run == run and not batch.is_full, waiting):
+            if change.number in self._held:
+                break
             batch.changes[partition].append(change)
             batch.count += 1
-            if change.number not in self._dropped_numbers:
+            if change.number not in self._dropped_numbers and not change.is_cancelled:
                 earlier = batch.by_key[change.key]
                 batch.size_bytes += max(change.value_bytes - (earlier[-1].value_bytes if earlier else 0), 0)
                 earlier.append(change)
@@ -167,6 +176,7 @@ class Delivery:
         sent_up_to[partition] = max(sent_up_to[partition], batch.changes[partition][-1].number)
 
     async def _run_batch(self, batch: _Batch) -> None:
+        keys = list(batch.by_key)
         try:
             with suppress(_Failed):
                 if not await self._remove_delivered(batch):
@@ -174,7 +184,40 @@ class Delivery:
                     await self._apply(batch)
         finally:
             self._busy.difference_update(batch.changes)
+            self.sending.difference_update(keys)
             self._batches -= 1
+
+    @contextmanager
+    def holding(self, key: bytes) -> Iterator[Sequence[int]]:
+        """Keep the key's present changes out of new batches, add no increments to them, and yield their numbers."""
+        numbers = list(self._store.by_key[key].changes)
+        sent_up_to, partition = self._store.sent_up_to, self._services.trees.partition_of(key)
+        sent_up_to[partition] = max(sent_up_to[partition], numbers[-1])
+        self._held.update(numbers)
+        try:
+            yield numbers
+        finally:
+            for number in numbers:
+                self._held[number] -= 1
+                if not self._held[number]:
+                    del self._held[number]
+
+    def cancel(self, key: bytes, numbers: Iterable[int], tombstone: Record) -> None:
+        """Cancel held changes, because a weak delete has followed them. The key's later changes start from it.
+
+        The last change of a partition leaves a placeholder, so that the markers pass the others. So do the changes of
+        a partition whose batch is running, because that batch may remove them.
+        """
+        store, partition = self._store, self._services.trees.partition_of(key)
+        waiting = store.by_partition.get(partition, {})
+        changes = [waiting[number] for number in numbers if number in waiting]
+        if any(not change.is_cancelled for change in changes):
+            store.set_base(Base(key, tombstone, is_in_doubt=False))
+        for change in changes:
+            if partition in self._busy or change.number == next(reversed(waiting)):
+                store.cancel(change)
+            else:
+                self._remove(change)
 
     def discard_expired(self) -> None:
         """Make space by dropping the changes that have expired with their keys, as far as this node knows.
@@ -263,6 +306,7 @@ class Delivery:
         records = dict(zip(keys, await self._read(keys, Level.WEAK), strict=True))
         # The transaction could miss a weak put that the changes followed, and its result would then supersede that put.
         await asyncio.gather(*(self._merge(key, record) for key, record in records.items() if record and record.weak))
+        await asyncio.gather(*(self._merge(key, record) for key, record in self._missed_deletes(records)))
         for key, current in records.items():
             outbox = self._store.by_key[key]
             record = outbox.start_from(current)
@@ -271,6 +315,14 @@ class Delivery:
                 Base(key, record and record.without_fences(), is_in_doubt=True, is_estimate=is_estimate)
             )
         await self._services.commits.wait(self._services.commits.ticket)
+
+    def _missed_deletes(self, records: dict[bytes, Record | None]) -> Iterator[tuple[bytes, Record]]:
+        """Yield the tombstones that have cancelled changes, and that the replicas with these records lack."""
+        for key, current in records.items():
+            outbox = self._store.by_key[key]
+            start = outbox.start_from(current)
+            if start and start is not current and start.weak and start.value is None:
+                yield key, start
 
     async def _merge(self, key: bytes, record: Record) -> None:
         deadline_s = self._services.context.clock.monotonic_s() + TIMEOUT_S
@@ -312,7 +364,7 @@ class Delivery:
                     record = evaluated.record
 
     def _drop(self, change: WaitingChange, reason: str) -> None:
-        if change.number not in self._dropped_numbers:
+        if change.number not in self._dropped_numbers and not change.is_cancelled:
             self._dropped_numbers.add(change.number)
             self.dropped.add(change, reason, self._now_ms())
 

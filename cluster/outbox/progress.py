@@ -8,6 +8,7 @@ that node is down.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.reading.at_least import read_at_least, restored_ms
@@ -27,6 +28,9 @@ POLL_S = 0.03
 """The pause between two looks at a marker. A delivery normally takes several times as long."""
 READ_TIMEOUT_S = 1.0
 """A read gets this long, or half of the remaining time. If the majority has just been lost, the next read is weak."""
+DELIVERY_SHARE = 0.7
+"""The fraction of its timeout that a request waits for deliveries. It needs the rest for itself."""
+UNDELIVERED = "the request must follow a weak increment or append that this node has not delivered yet"
 
 
 def progress_key(node_id: int, partition: int, partitions: int) -> bytes:
@@ -49,6 +53,23 @@ class DeliveryProgress:
     def is_waiting_here(self, key: bytes, version: int) -> bool:
         """Return True if the change with this provisional version is in this node's outbox."""
         return key in self._store.by_key and self._store.by_key[key].has_change(version)
+
+    async def wait_for_keys(
+        self, keys: Iterable[bytes], timeout_s: float, up_to: int | None = None
+    ) -> float | ReplicasUnavailable:
+        """Wait until this node has delivered its changes of these keys, and return what is left of the timeout.
+
+        The wait covers the changes up to the number `up_to`, and by default all present ones.
+        """
+        services, store, began_s = self._services, self._store, self._now_s()
+        up_to = store.last_number if up_to is None else up_to
+        for key in list(keys):
+            while (outbox := store.by_key.get(key)) and outbox.waits_up_to(up_to):
+                left_s = began_s + timeout_s * DELIVERY_SHARE - self._now_s()
+                if left_s <= 0 or not has_majority(services, services.trees.partition_of(key)):
+                    return ReplicasUnavailable(services.topology().majority, 0, (), UNDELIVERED)
+                await asyncio.sleep(min(POLL_S, max(left_s, 0.001)))
+        return timeout_s - (self._now_s() - began_s)
 
     async def wait(self, key: bytes, version: int, timeout_s: float) -> int | ReplicasUnavailable:
         """Wait until a change has been applied or dropped, and return a version that the key has had since.

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left, insort
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ from kvstore.cluster.model.operations import AddAction, AppendAction
 from kvstore.cluster.model.outbox import Base, WaitingChange, with_changes
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import OUTBOX_METADATA
+from kvstore.storage.ranges import KeyRange
 from kvstore.storage.record import Record
 
 CHANGE_PREFIX = OUTBOX_METADATA + "change/"
@@ -80,6 +82,17 @@ class KeyOutbox:
     def last(self) -> WaitingChange | None:
         return next(reversed(self.changes.values()), None)
 
+    @property
+    def value_bytes(self) -> int:
+        """The approximate size of the key's estimate."""
+        last, start = self.last, self.start_from(None)
+        return last.value_bytes if last else len((start and start.value) or b"")
+
+    def waits_up_to(self, number: int) -> bool:
+        """Return True if a change with at most this number still has to be applied."""
+        oldest = next((change for change in self.changes.values() if not change.is_cancelled), None)
+        return oldest is not None and oldest.number <= number
+
     def has_change(self, version: int) -> bool:
         """Return True if the change with this provisional version is still waiting."""
         older = (change.version for change in reversed(self.changes.values()) if change.version <= version)
@@ -119,6 +132,8 @@ class OutboxStore:
         self._partition_of = services.trees.partition_of
         self.bytes_max = min(bytes_max, BYTES_MAX)
         self.by_key: dict[bytes, KeyOutbox] = {}
+        self._sorted_keys: list[bytes] = []
+        """The keys of `by_key`, so that a listing finds those of its range without looking at the others."""
         self.by_partition: defaultdict[int, dict[int, WaitingChange]] = defaultdict(dict)
         """The waiting changes by number, oldest first, for each partition that has some."""
         self.size_bytes = 0
@@ -142,7 +157,20 @@ class OutboxStore:
                 self._hold(msgpack.decode(metadata.pop(name), type=WaitingChange))
             elif name.startswith(BASE_PREFIX):
                 base = msgpack.decode(metadata.pop(name), type=Base)
-                self.by_key[base.key] = KeyOutbox(base=base)
+                self._outbox_of(base.key).base = base
+
+    def _outbox_of(self, key: bytes) -> KeyOutbox:
+        if (outbox := self.by_key.get(key)) is None:
+            outbox = self.by_key[key] = KeyOutbox()
+            insort(self._sorted_keys, key)
+        return outbox
+
+    def in_range(self, keys: KeyRange) -> Iterator[tuple[bytes, KeyOutbox]]:
+        """Yield the entries of a range in its direction. The outbox must not change during the iteration."""
+        positions = range(bisect_left(self._sorted_keys, keys.start), bisect_left(self._sorted_keys, keys.end))
+        for position in reversed(positions) if keys.reverse else positions:
+            key = self._sorted_keys[position]
+            yield key, self.by_key[key]
 
     @property
     def is_full(self) -> bool:
@@ -172,17 +200,27 @@ class OutboxStore:
         if last.version <= above or not self._is_open(last, partition):
             return False
         change = replace(last, action=AddAction(str(int(last.action.by) + int(by))), requests=last.requests + 1)
-        outbox.changes[change.number] = self.by_partition[partition][change.number] = change
-        outbox.ticket = self._commits.set_metadata(_name_of(change), msgpack.encode(change))
-        self.size_bytes += _size_of(change) - _size_of(last)
+        self._rewrite(outbox, partition, change)
         self.requests += 1
         return True
+
+    def cancel(self, change: WaitingChange) -> None:
+        """Replace a change with a placeholder that has no effect. The key's earlier changes must be cancelled too."""
+        outbox = self.by_key[change.key]
+        self._rewrite(outbox, self._partition_of(change.key), change.cancelled())
+        outbox.first_live_number = max(outbox.first_live_number, change.number + 1)
+        self.cache(change.key, outbox, None)
+
+    def _rewrite(self, outbox: KeyOutbox, partition: int, change: WaitingChange) -> None:
+        self.size_bytes += _size_of(change) - _size_of(outbox.changes[change.number])
+        outbox.changes[change.number] = self.by_partition[partition][change.number] = change
+        outbox.ticket = self._commits.set_metadata(_name_of(change), msgpack.encode(change))
 
     def _is_open(self, change: WaitingChange, partition: int) -> bool:
         return change.number > self.sent_up_to[partition] and change.number not in self.on_removed
 
     def _hold(self, change: WaitingChange) -> KeyOutbox:
-        outbox = self.by_key.get(change.key) or self.by_key.setdefault(change.key, KeyOutbox())
+        outbox = self._outbox_of(change.key)
         self.size_bytes += _size_of(change) + (0 if outbox.changes else OVERHEAD_BYTES)
         self.requests += change.requests
         outbox.changes[change.number] = self.by_partition[self._partition_of(change.key)][change.number] = change
@@ -216,7 +254,7 @@ class OutboxStore:
     # -- bases and estimates -----------------------------------------------------------------------------------------
 
     def set_base(self, base: Base) -> None:
-        outbox = self.by_key.setdefault(base.key, KeyOutbox())
+        outbox = self._outbox_of(base.key)
         outbox.base = base
         self._commits.set_metadata(BASE_PREFIX + base.key.hex(), msgpack.encode(base))
         self.cache(base.key, outbox, None)
@@ -224,6 +262,7 @@ class OutboxStore:
     def forget(self, key: bytes) -> None:
         """Forget a key that has no changes. A read that is still running keeps its KeyOutbox."""
         self.cache_bytes -= self._cached_bytes.pop(key, 0)
+        del self._sorted_keys[bisect_left(self._sorted_keys, key)]
         if self.by_key.pop(key).base is not None:
             self._commits.drop_metadata(BASE_PREFIX + key.hex())
 

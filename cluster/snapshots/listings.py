@@ -105,11 +105,13 @@ class SnapshotListings:
         *,
         announce_expiry: Callable[[int], Awaitable[bool]],
         deferred: Mapping[bytes, Record],
+        wait_for_outbox: Callable[[Sequence[KeyRange], float], Awaitable[float | ReplicasUnavailable]],
     ) -> None:
         self._services = services
         self._lister = lister
         self._announce_expiry = announce_expiry
         self._deferred = deferred
+        self._wait_for_outbox = wait_for_outbox
         self._context = services.context
         self._topology = services.topology
         self._now_s = self._context.clock.monotonic_s
@@ -119,7 +121,9 @@ class SnapshotListings:
 
         Raises SnapshotGone if no attempt succeeds in time, or ListingTooLarge.
         """
-        listing = _Listing(ranges, request, self._now_s() + request.timeout_s, self._context.ballots.cluster_time_ms())
+        if isinstance(left_s := await self._wait_for_outbox(ranges, request.timeout_s), ReplicasUnavailable):
+            return left_s
+        listing = _Listing(ranges, request, self._now_s() + left_s, self._context.ballots.cluster_time_ms())
         keys = KeySet(ranges)
         listing.unsettled = {key: len(record.value or b"") for key, record in self._deferred.items() if key in keys}
         take: Callable[[_Listing], Awaitable[ListingSnapshot | _Failure | None]] = self._mark_and_seal

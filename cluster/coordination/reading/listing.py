@@ -4,6 +4,7 @@ A page is built from the blocks that range_reader.py returns. At the strong leve
 agrees is listed as a strong read would return it. At the weak and eventual levels, the newest record is listed.
 A key that a block leaves undecided gets its own read at the same level: its replicas differ, a transaction has locked
 it, its value has expired, or this node or a replica has a deferred or displaced write of it.
+So does a key of an Overlay, even if no replica has it.
 
 The strong read of an expired value commits a tombstone, so that a node with a slower clock cannot show the value again.
 That would take too long for a large number of expired values, so a page skips those. It first makes the other nodes'
@@ -18,6 +19,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -65,12 +68,32 @@ ListFunction = Callable[[ListRequest], Awaitable[ListOutcome]]
 Failure = TimedOut | ReplicasUnavailable | NodeOverloaded
 
 
+class Overlay(NamedTuple):
+    """The keys for which this node has changes that the replicas may lack, and the read that includes those."""
+
+    keys_in: Callable[[KeyRange], Iterable[tuple[bytes, int]]]
+    """Yields the keys of a range in its direction, with the sizes of their values."""
+    read: ReadFunction
+
+    def first_keys(self, query: RangeQuery) -> tuple[dict[bytes, int], bytes | None]:
+        """Return as many keys as fit into the query's block, and the last of them if there are more."""
+        sizes: dict[bytes, int] = {}
+        total = 0
+        for key, size in self.keys_in(query.keys):
+            if len(sizes) >= min(query.limit or 1, READS_PER_BLOCK_MAX) or 0 < query.bytes_max <= total:
+                return sizes, next(reversed(sizes))
+            sizes[key] = size
+            total += size
+        return sizes, None
+
+
 @dataclass(slots=True)
 class _PageRead:
     topology: Topology
     request: ListRequest
     deadline_s: float
     page: PageBuilder
+    overlay: Overlay
     possibly_expired: int = 0
     """The number of undecided keys on which the replicas agreed, since `dead_until_ms` was last set."""
     dead_until_ms: int = 0
@@ -90,6 +113,16 @@ def _leave_undecided(block: MergedBlock, keys: KeyRange, sizes: Mapping[bytes, i
         block.count = len(block.rows)
 
 
+def _cut_short(block: MergedBlock, keys: KeyRange, last: bytes | None) -> None:
+    """End a block that has rows at the key `last`, unless that is None or the block ends earlier."""
+    if last is not None and keys.first_of((block.last, last)) == last:
+        block.last = last
+        covered = keys.through(last)
+        block.undecided = {key: size for key, size in block.undecided.items() if key in covered}
+        block.rows = [row for row in block.rows if row.key in covered]
+        block.count = len(block.rows)
+
+
 class KeyLister:
     def __init__(
         self,
@@ -102,27 +135,30 @@ class KeyLister:
         self._services = services
         self._context = services.context
         self._read = read
+        self._no_overlay = Overlay(lambda _keys: (), read)
         self._topology = services.topology
         self._ranges = RangeReader(services)
         self._deferred = deferred
         self._announce_expiry = announce_expiry
 
-    async def page(self, request: ListRequest) -> ListOutcome:
+    async def page(self, request: ListRequest, overlay: Overlay | None = None) -> ListOutcome:
         """Return one page of live keys or their number, or the reason why the page cannot be read."""
         deadline_s = self._context.clock.monotonic_s() + request.timeout_s
         while True:
             topology = self._topology()
             needed = adjusted_quorum_size(request.level, topology.n, request.needed)
-            outcome = await self._page(topology, replace(request, needed=needed), deadline_s)
+            outcome = await self._page(
+                topology, replace(request, needed=needed), deadline_s, overlay or self._no_overlay
+            )
             if not isinstance(outcome, ReplicasUnavailable) or self._topology() is topology:
                 return outcome
 
-    async def _page(self, topology: Topology, request: ListRequest, deadline_s: float) -> ListOutcome:
+    async def _page(self, topology: Topology, request: ListRequest, deadline_s: float, overlay: Overlay) -> ListOutcome:
         """Add blocks to a page until it is full, the range ends, or the time for the page is up."""
         now_s = self._context.clock.monotonic_s
         stop_s = deadline_s - (1 - TIMEOUT_FRACTION) * request.timeout_s
         page = PageBuilder(request)
-        read = _PageRead(topology, request, deadline_s, page)
+        read = _PageRead(topology, request, deadline_s, page, overlay)
         replied: tuple[int, ...] = ()
         while True:
             block = await self._next_block(read)
@@ -149,9 +185,10 @@ class KeyLister:
         while True:
             query = self._next_query(read)
             deferred = {key: len(record.value or b"") for key, record in self._deferred.items() if key in query.keys}
-            if deferred and not query.wants_rows:  # A count does not show whether it includes these keys.
+            changed, last_changed = read.overlay.first_keys(query)
+            if (deferred or changed) and not query.wants_rows:  # A count does not show whether it includes these keys.
                 read.page.wants_rows = True
-                query = self._next_query(read)
+                continue
             block = await self._ranges.read(
                 read.topology,
                 query,
@@ -171,7 +208,8 @@ class KeyLister:
             elif (block.lacking or len(block.undecided) > READS_PER_BLOCK_MAX) and not query.wants_rows:
                 read.page.wants_rows = True  # Only a block with rows can have keys taken out, or be cut short.
             else:
-                _leave_undecided(block, query.keys, deferred | block.lacking)
+                _leave_undecided(block, query.keys, deferred | block.lacking | changed)
+                _cut_short(block, query.keys, last_changed)
                 failure = await self._decide(read, block, query.keys)
                 return block if failure is None else failure
 
@@ -190,7 +228,7 @@ class KeyLister:
         for chunk in in_batches(sorted(sizes), sizes.__getitem__, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
             if self._context.clock.monotonic_s() >= deadline_s:
                 return TimedOut(request.needed, 0, ())
-            for outcome in await self._read_each(chunk, request, deadline_s):
+            for outcome in await self._read_each(chunk, request, deadline_s, self._read):
                 if not isinstance(outcome, ReadOk):
                     return outcome
         return None
@@ -213,12 +251,9 @@ class KeyLister:
         undecided = sorted(block.undecided, reverse=keys.reverse)
         if len(undecided) > READS_PER_BLOCK_MAX:
             del undecided[READS_PER_BLOCK_MAX:]
-            block.last = undecided[-1]
-            covered = keys.through(block.last)
-            block.rows = [row for row in block.rows if row.key in covered]
-            block.count = len(block.rows)
+            _cut_short(block, keys, undecided[-1])
         for chunk in in_batches(undecided, block.undecided.__getitem__, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
-            outcomes = await self._read_each(chunk, read.request, read.deadline_s)
+            outcomes = await self._read_each(chunk, read.request, read.deadline_s, read.overlay.read)
             for key, outcome in zip(chunk, outcomes, strict=True):
                 if not isinstance(outcome, ReadOk):
                     return outcome
@@ -229,21 +264,22 @@ class KeyLister:
         block.rows.sort(key=key_of, reverse=keys.reverse)
         return None
 
-    async def _read_each(self, keys: Iterable[bytes], request: ListRequest, deadline_s: float) -> list[ReadOutcome]:
+    async def _read_each(
+        self, keys: Iterable[bytes], request: ListRequest, deadline_s: float, read: ReadFunction
+    ) -> list[ReadOutcome]:
         budget_s = max(deadline_s - self._context.clock.monotonic_s(), 0.001)
-        read = self._read_and_replicate if request.replicates else self._read
+        read = partial(self._read_and_replicate, read) if request.replicates else read
         return await asyncio.gather(*(read(ReadRequest(key, request.level, request.needed, budget_s)) for key in keys))
 
-    async def _read_and_replicate(self, request: ReadRequest) -> ReadOutcome:
+    async def _read_and_replicate(self, read: ReadFunction, request: ReadRequest) -> ReadOutcome:
         """Return a key's committed record once enough replicas have it, including any write that a weak read finds."""
         deadline_s = self._context.clock.monotonic_s() + request.timeout_s
         weak_version = NONE
         if request.level is not Level.STRONG:
-            found = await self._read(request)
-            if not isinstance(found, ReadOk):
-                return found
+            found = await read(request)
+            if not isinstance(found, ReadOk) or (found.is_estimate and found.record and found.record.value is not None):
+                return found  # No replica can have an estimate.
             if found.record is not None and found.record.weak:
                 weak_version = found.record.version
-        return await read_and_replicate(
-            self._services, self._read, request.key, request.needed, deadline_s, weak_version
-        )
+            read = self._read
+        return await read_and_replicate(self._services, read, request.key, request.needed, deadline_s, weak_version)

@@ -123,7 +123,7 @@ class ClusterOperations:
         self.begin_change = target.begin_change
         self.transact = target.transact
         self.replicate = target.replicate
-        self.list = self._cluster.lister.page if self._state.is_serving else self._not_serving.page
+        self.list = self._cluster.listings.page if self._state.is_serving else self._not_serving.page
         self.deliveries = self._cluster.outbox.progress if self._state.is_serving else self._not_serving
         self.sizes = self._cluster.sizes if self._state.is_serving else self._not_serving
 

@@ -31,7 +31,7 @@ class Site:
 
     @property
     def replica(self) -> Listings:
-        """The node's own copy, which listings show. It lacks the waiting changes."""
+        """The node's own copy, which lacks the waiting changes."""
         self._replica.now, self._replica.caller = self._majority.now, self._majority.caller
         return self._replica
 
@@ -39,7 +39,7 @@ class Site:
         return self._replica.deadlines() | {each.deadline for each in self.outbox if each.deadline}
 
     def estimate(self) -> Listings:
-        """Return the node's copy with the waiting changes, which weak reads of a key show."""
+        """Return the node's copy with the waiting changes, which weak reads and listings show."""
         estimate = _fork(self.replica)
         caller, estimate.caller = estimate.caller, None
         _deliver(self.outbox, estimate)
@@ -50,8 +50,10 @@ class Site:
         return any(each.operation.key == key for each in self.outbox)
 
     def write(self, operation: Operation, level: str) -> Any:
-        """Run a weak put or delete."""
+        """Run a weak put or delete. A delete cancels the key's waiting changes."""
         (result,) = self.replica.transact([operation], level)
+        if operation.kind == "delete":
+            self.outbox = [each for each in self.outbox if each.operation.key != operation.key]
         self._written[operation.key] = self._replica.state.values.get(operation.key)
         return result
 

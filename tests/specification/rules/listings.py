@@ -27,6 +27,11 @@ def draw_selection(dice: Dice) -> dict[str, Any]:
     )
 
 
+def without_versions(entries: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Leave out the versions of a listing, because those of estimates are provisional."""
+    return [{name: value for name, value in entry.items() if name != "version"} for entry in entries]
+
+
 class ListingRules(WriteRules):
     def _how(self) -> dict[str, Any]:
         return {"snapshot": True} if self.dice.chance(0.25) else self.level_options(self.dice.level(), "r")

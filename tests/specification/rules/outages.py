@@ -15,6 +15,7 @@ from tests.specification.machine import Caller, step
 from tests.specification.model.keys import Operation
 from tests.specification.model.site import Site
 from tests.specification.model.state import Refused
+from tests.specification.rules.listings import draw_selection, without_versions
 from tests.specification.rules.operations import arguments
 from tests.specification.rules.writes import WriteRules
 from tests.specification.stores.targets import Target
@@ -103,7 +104,10 @@ class SiteRules(WriteRules):
 
     @step("Client.put", "Client.delete", when=is_cut_off, weight=3)
     def write_at_site(self) -> None:
-        operation, level = self.plain_operation("put", "put", "delete"), self._weak_level()
+        self._write_at_site(self.plain_operation("put", "put", "delete"))
+
+    def _write_at_site(self, operation: Operation) -> None:
+        level = self._weak_level()
         self.settle(ORDERED_S)
         method = getattr(self._site_client(), operation.kind)
         self.check(lambda: self.site.write(operation, level), method, **arguments(operation), consistency=level)
@@ -120,10 +124,12 @@ class SiteRules(WriteRules):
             self.seen["change that waits behind another"] += self.site.is_waiting(key)
             method = getattr(self._site_client(), change.kind)
             self.check(lambda: self.site.change(change, level), method, **arguments(change), consistency=level)  # noqa: B023
+        if self.dice.chance(0.25):
+            self._write_at_site(Operation("delete", key))
 
     @step("Client.get", "Client.list", when=is_cut_off, weight=3)
     def read_at_site(self) -> None:
-        """A weak read of a key includes the changes that wait at the site, and a listing does not."""
+        """Weak reads, listings and counts include the changes that wait at the site."""
         key, prefix, client, level = self.key(), self.dice.prefix(), self._site_client(), self._weak_level()
 
         def predict() -> Any:
@@ -131,7 +137,13 @@ class SiteRules(WriteRules):
             return found and {name: found[name] for name in ("value", "content_type", "expires_in")}
 
         self.check(predict, client.get, key, consistency=level)
-        self.check(lambda: self.site.replica.listing(prefix), client.list, prefix, values=True, consistency=level)
+        options = draw_selection(self.dice)
+
+        def listing() -> Any:
+            return without_versions(self.site.estimate().listing(prefix, **options))
+
+        self.check(listing, client.list, prefix, **options, consistency=level)
+        self.check(lambda: len(self.site.estimate().readable(prefix)), client.count, prefix, consistency=level)
 
     @step("Client.get", "Client.put", when=is_cut_off, weight=1.5)
     def need_quorum_at_site(self) -> None:

@@ -8,6 +8,7 @@ from tests.specification.machine import step
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import Refused
 from tests.specification.rules.keys import KeyRules
+from tests.specification.rules.listings import draw_selection, without_versions
 from tests.specification.rules.operations import arguments, for_client
 from tests.specification.rules.writes import DELIVERY_S
 
@@ -38,6 +39,43 @@ class WeakChangeRules(KeyRules):
                 estimate = current and {"value": current.value, "content_type": current.content_type}
                 self.compare("the estimate", estimate, self.call(client.get, change.key, consistency=level))
         self.wait_for_delivery()
+        self.succeed(client.close)
+
+    @step("Client.list", "Client.count", when=lambda self: not self.store.weak_quorum, has_caller=False)
+    def list_after_weak_change(self) -> None:
+        """Listings and counts at the node that took a change include it, at every level."""
+        client = self.new_client(routing=False)
+        for how in ({"consistency": self._level()}, {"consistency": "strong"}, {"snapshot": True}):
+            self.settle(quiet_s=DELIVERY_S)
+            self.run_alone(self._change(self.key()), client, self._level())
+            if self.dice.chance(0.3):
+                self.compare("count", len(self.model.readable("")), self.call(client.count, **how))
+            options = draw_selection(self.dice) if self.dice.chance(0.3) else {"values": True}
+            expected = without_versions(self.model.listing(**options))
+            self.compare("list", expected, self.call(client.list, **options, **how))
+            self.wait_for_delivery()
+        self.succeed(client.close)
+
+    @step("Client.delete", when=lambda self: not self.store.weak_quorum, has_caller=False)
+    def delete_after_weak_change(self) -> None:
+        """Every kind of delete at the node that took a change stays later than the change."""
+        client = self.new_client(routing=False)
+        for kind in self.dice.sample(("weak", "strong", "batch", "transaction", "prefix"), 3):
+            self.settle(quiet_s=DELIVERY_S)
+            delete = Operation("delete", key := self.key())
+            if self.model.state.history_policy(key):
+                continue
+            self.run_alone(self._change(key), client, self._level())
+            if kind == "transaction":
+                self.run_transaction([delete], client)
+            elif kind == "batch":
+                self.compare("batch", self.model.batch([delete]), self.call(client.batch, [for_client(delete)]))
+            elif kind == "prefix":
+                self.compare("prefix delete", self.model.delete_prefix(key), self.call(client.delete_prefix, key))
+            else:
+                self.run_alone(delete, client, self._level() if kind == "weak" else kind)
+            self.wait_for_delivery()
+            self.audit()
         self.succeed(client.close)
 
     @step(when=lambda self: not self.store.weak_quorum, weight=0.5, has_caller=False)

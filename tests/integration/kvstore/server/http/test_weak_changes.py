@@ -183,3 +183,16 @@ async def test_batch_checks_and_audits_each_change(start_node: StartNode, tmp_pa
     await wait_until(lambda: "APPEND" in (tmp_path / "audit").read_text())
     lines = map(json.loads, (tmp_path / "audit").read_text().splitlines()[-2:])
     assert [(line["method"], line["status"]) for line in lines] == [("INCR", 403), ("APPEND", 200)]
+
+
+@pytest.mark.parametrize("level", ["weak", "eventual"])
+async def test_cut_off_node_lists_counts_and_deletes_its_waiting_changes(cut_off_node: HttpNode, level: str) -> None:
+    async with kvstore.connect_async(f"http://127.0.0.1:{cut_off_node.port}", consistency=level) as client:
+        for key in ("cart/a", "cart/b", "cart/b", "cart/c", "other"):
+            await client.incr(key, consistency=level)
+        await client.batch([kvstore.Incr("cart/c"), kvstore.Delete("cart/c")], consistency=level)
+        listed = {entry.key: entry.value async for entry in client.list("cart/", values=True)}
+        assert listed == {"cart/a": b"1", "cart/b": b"2"}
+        assert await client.delete_prefix("cart/") == 2
+        assert await client.count() == 1
+        assert await client.get("cart/b") is None
