@@ -293,7 +293,7 @@ timeout_option = stored_option(
 _consistency_option = stored_option(
     "--consistency",
     type=CONSISTENCY,
-    help="Consistency level of the request. [default: the cluster's setting]",
+    help="Consistency level of the request. [default: the prefix's policy, or the node's setting]",
 )
 _r_option = stored_option("-r", type=COUNT, help="Replicas that must respond to a read: a number, one, quorum or all.")
 _w_option = stored_option(
@@ -323,5 +323,5 @@ explicit_consistency_option = click.option(
     expose_value=False,
     callback=_store_in_options,
     help="Consistency level. A weak or eventual change needs no quorum. KVSTORE_CONSISTENCY does not set this option. "
-    "[default: strong]",
+    "[default: the prefix's policy, or strong]",
 )

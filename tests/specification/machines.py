@@ -8,6 +8,7 @@ from tests.specification.machine import Machine
 from tests.specification.rules.backups import BackupRules
 from tests.specification.rules.clocks import ClockRules
 from tests.specification.rules.commands import CommandRules
+from tests.specification.rules.consistency_policies import ConsistencyPolicyRules
 from tests.specification.rules.consul import ConsulRules
 from tests.specification.rules.copies import CopyRules
 from tests.specification.rules.django_cache import DjangoRules
@@ -51,6 +52,7 @@ AREAS = {
     "tokens": (TokenRenewalRules,),
     "quotas": (QuotaRules, RestartRules),
     "policy-changes": (PolicyChangeRules,),
+    "consistency-policies": (ConsistencyPolicyRules,),
     "clocks": (ClockRules,),
     "quorums": (QuorumRules,),
     "everything": (

@@ -8,6 +8,7 @@ EXAMPLES = {
         **{"keys": 8, "history": 8, "locks": 4, "watches": 4, "copies": 3, "backups": 2, "everything": 2},
         **{"adapters": 15, "consul": 5, "commands": 10, "quotas": 3, "forgetting": 2, "mirrors": 2},
         "clocks": 1,
+        "consistency-policies": 1,
     },
     "node": {
         **{"keys": 10, "history": 9, "locks": 5, "watches": 5, "copies": 3, "backups": 3, "everything": 2},
@@ -21,6 +22,7 @@ EXAMPLES = {
         **{"keys": 2, "outages": 5, "history": 2, "locks": 2, "forgetting": 1, "watches": 1, "everything": 1},
         "mirrors": 1,
         "policy-changes": 1,
+        "consistency-policies": 3,
         "clocks": 1,
         "quorums": QUORUM_EXAMPLES,
     },

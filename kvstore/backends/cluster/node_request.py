@@ -91,6 +91,12 @@ class Request(Struct, frozen=True):
     lasting_code: str | None = None
     """The code of an otherwise temporary error after which this request is not sent to the same node again."""
     waits_for_rate_limit: bool = True
+    needs_level: bool = False
+    """Whether the request has an increment or an append, and names no level.
+
+    If a node rejects its generated idempotency key, the caller gets that error, and sends the request again with the
+    level that the error names. Only a weak change that names its level has a change id and keeps its order.
+    """
 
     @property
     def is_read(self) -> bool:

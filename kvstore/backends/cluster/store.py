@@ -4,7 +4,7 @@ response.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -201,7 +201,8 @@ class HttpStore:
 
     async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
         """Apply an atomic operation, such as an increment or an append, to one key."""
-        return await self._send_write(operation, options, partial(_atomic_result, operation))
+        send = partial(self._send_write, operation, decoder=partial(_atomic_result, operation))
+        return await (_at_default_level(send, options) if isinstance(operation, _CHANGES) else send(options))
 
     async def _send_write(
         self, operation: values.TxnStep, options: CallOptions, decoder: ResponseDecoder[Result]
@@ -214,6 +215,7 @@ class HttpStore:
         request = request_of(operation, options, may_repeat=self._may_repeat)
         request = with_idempotency_key(request, options, generate=self._idempotent)
         if isinstance(operation, _CHANGES):
+            request = replace(request, needs_level=_needs_level(options))
             request = with_change_id(request, options)
             if request.change_id is not None and isinstance(operation, values.Append):
                 request = replace(request, has_weak_append=True)
@@ -299,6 +301,11 @@ class HttpStore:
 
     async def batch(self, operations: Sequence[values.BatchStep], options: CallOptions) -> BatchResults:
         """Run a batch of independent operations, and return one result per operation, in the same order."""
+        if any(issubclass(kind, _CHANGES) for kind in set(map(type, operations))):
+            return await _at_default_level(partial(self._send_batch, operations), options)
+        return await self._send_batch(operations, options)
+
+    async def _send_batch(self, operations: Sequence[values.BatchStep], options: CallOptions) -> BatchResults:
         from kvstore.backends.cluster.encoding import canonical_batch_body  # noqa: PLC0415 - for a fast CLI start
 
         kinds = set(map(type, operations))
@@ -307,6 +314,8 @@ class HttpStore:
         has_values = any(issubclass(kind, values.Get | values.Incr | values.Append) for kind in kinds)
         first_key = operations[0].key.encode() if operations and not has_values else None
         request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads), routing_key=first_key)
+        if _needs_level(options) and any(issubclass(kind, _CHANGES) for kind in kinds):
+            request = replace(request, needs_level=True)
         if options.exempt_policies:
             prefixes = urlencode({"prefix": options.exempt_policies}, doseq=True)
             request = replace(request, headers={**JSON, EXEMPT_POLICIES: prefixes})
@@ -446,6 +455,24 @@ class HttpStore:
                 raise
 
         return send()
+
+
+def _needs_level(options: CallOptions) -> bool:
+    return options.consistency is None and options.idempotency_key is None
+
+
+async def _at_default_level(send: Callable[[CallOptions], Awaitable[Result]], options: CallOptions) -> Result:
+    """Send a request with an increment or an append, as Request.needs_level describes.
+
+    An error without a level comes from the node's own default, which never weakens such a request.
+    """
+    try:
+        return await send(options)
+    except BadRequest as error:
+        if not (_needs_level(options) and rejects_idempotency_key(error)):
+            raise
+        level = error.fields.get("consistency", "strong")
+    return await send(replace(options, consistency=level))
 
 
 async def _none_if_missing(pending: Awaitable[Result]) -> Result | None:

@@ -35,7 +35,7 @@ class EnginePolicies:
         self._new_call = new_call
 
     async def policies(self) -> list[values.Policy]:
-        table = _decode(await self._new_call(is_read=True).read_cell(layout.POLICIES))
+        table = decode_table(await self._new_call(is_read=True).read_cell(layout.POLICIES))
         return [to_public_policy(prefix.decode(), policy) for prefix, policy in table.by_prefix.items()]
 
     async def set_policy(self, prefix: str, policy: Policy | PolicyUpdate) -> PolicyResult:
@@ -58,11 +58,11 @@ class EnginePolicies:
         with call.writing():
             while True:
                 cell = await call.read_cell(layout.POLICIES)
-                before = _decode(cell)
+                before = decode_table(cell)
                 after = before.with_policy(prefix, change, now_ms=0)
                 if len(after.by_prefix) > POLICIES_MAX:
                     raise invalid_parameter("prefix", f"the store already has {POLICIES_MAX} policies; remove one")
-                write = Write(layout.POLICIES, _encode(after))
+                write = Write(layout.POLICIES, encode_table(after))
                 if await call.commit({layout.POLICIES: cell.revision if cell else 0}, [write]):
                     return before, after
 
@@ -72,12 +72,12 @@ class EnginePolicies:
     entries = restoration = changes = erase_prefix = is_covered = erase = plan = _refuse
 
 
-def _decode(cell: Cell | None) -> PolicyTable:
+def decode_table(cell: Cell | None) -> PolicyTable:
     stored = layout.decode(cell, dict[str, Policy]) if cell else {}
     return PolicyTable({prefix.encode(): policy for prefix, policy in stored.items()})
 
 
-def _encode(table: PolicyTable) -> bytes | None:
+def encode_table(table: PolicyTable) -> bytes | None:
     """Return the stored form, or None for an empty table, whose key is deleted."""
     stored = {
         prefix.decode(): {name: value for name, value in msgspec.structs.asdict(policy).items() if value}

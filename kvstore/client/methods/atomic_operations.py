@@ -77,8 +77,9 @@ class AsyncAtomicOperations(ClientBase):
                 `if_match`, the write is unconditional.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
-            consistency: The consistency level: "strong", "weak" or "eventual". The default is "strong", whatever the
-                client's level is. A call with `idempotency_key` is always strong.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is that of the prefix's
+                policy, or else "strong". A client that has a level of its own always defaults to "strong". A call
+                with `idempotency_key` is always strong.
             w: How many replicas must have the write on disk: a number, "quorum" or "all". A strong write waits for at
                 least a majority of the replicas, and a weak one for exactly one node.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
@@ -130,8 +131,9 @@ class AsyncAtomicOperations(ClientBase):
                 `if_match`, the write is unconditional.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
-            consistency: The consistency level: "strong", "weak" or "eventual". The default is "strong", whatever the
-                client's level is. A call with `idempotency_key` is always strong.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is that of the prefix's
+                policy, or else "strong". A client that has a level of its own always defaults to "strong". A call
+                with `idempotency_key` is always strong.
             w: How many replicas must have the write on disk: a number, "quorum" or "all". A strong write waits for at
                 least a majority of the replicas, and a weak one for exactly one node.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
@@ -359,7 +361,9 @@ class AsyncAtomicOperations(ClientBase):
         consistency: Consistency | None = None,
     ) -> Any:
         normalized = normalize_operation(operation)
-        options = self._call_options(consistency or "strong", timeout, idempotency_key, w=w)
+        if not consistency and (self._consistency or not isinstance(operation, Incr | Append)):
+            consistency = "strong"  # Only the call itself or the prefix's policy may weaken an increment or an append.
+        options = self._call_options(consistency, timeout, idempotency_key, w=w)
         store = await self._open_store()
         try:
             return with_namespace(await store.edit(normalized, options), store)

@@ -74,8 +74,8 @@ class AsyncBatches(ClientBase):
 
         Args:
             operations: Up to 1,000 operations, with at most 16 MiB of values in total.
-            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level, but a
-                batch with an `Incr` or an `Append` is strong.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level. A
+                batch with an `Incr` or an `Append` has the same default as `incr()`.
             r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
                 strong level, and one at the others.
             max_staleness: The bound on staleness, as for `get()`. The batch must contain only gets. The `age` in each
@@ -100,7 +100,11 @@ class AsyncBatches(ClientBase):
         operations = [*operations]
         if max_staleness is not None:
             validation.require_only_gets(any(isinstance(each, Put | Delete | Incr | Append) for each in operations))
-        if not consistency and any(issubclass(kind, Incr | Append) for kind in set(map(type, operations))):
+        if (
+            self._consistency
+            and not consistency
+            and any(issubclass(kind, Incr | Append) for kind in set(map(type, operations)))
+        ):
             consistency = "strong"
         options = self._call_options(consistency, timeout, idempotency_key, r=r, w=w)
         if max_staleness is not None:

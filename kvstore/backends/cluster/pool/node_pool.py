@@ -20,6 +20,7 @@ from kvstore.api.parsers.addresses import host_name, host_of, is_remote
 from kvstore.api.paths import CLUSTER, LIVE
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.append_node import AppendNode
+from kvstore.backends.cluster.pool.keyless_writes import KeylessWrites
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
 from kvstore.backends.cluster.pool.request_ids import RequestIds
 from kvstore.backends.cluster.transport.blocking import BlockingTransport
@@ -116,9 +117,7 @@ class NodePool:
         self._was_refused: dict[str, bool] = {}
         """Whether each endpoint refused the connection of its last probe."""
         self._contended_until_s: dict[str, float] = {}
-        self.keyless_until_s: dict[tuple[object, ...], float] = {}
-        """For each endpoint and kind of write that rejected a generated idempotency key, when to try sending one again.
-        """
+        self.keyless = KeylessWrites()
         self._reset()
 
     def follow_members(self, known: KnownMembers | None = None) -> MemberFollower:

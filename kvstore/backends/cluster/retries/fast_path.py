@@ -73,7 +73,7 @@ def _may_send_unchecked(policy: RetryPolicy, endpoint: str, keys: IdempotencyKey
         return False
     if policy.request.is_read:
         return True
-    if pool.keyless_until_s:
+    if pool.keyless.until_s and keys and keys.is_rejected_by(endpoint):
         return False
     if pool.liveness.responded_recently(endpoint):
         return True

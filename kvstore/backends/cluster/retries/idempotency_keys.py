@@ -9,16 +9,11 @@ from __future__ import annotations
 
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.idempotency import request_ids, secret_checksums
-from kvstore.api.paths import BATCH, LISTING, TXN
+from kvstore.api.paths import TXN
 from kvstore.backends.cluster.node_request import UNDRAWN_KEY, random_idempotency_key
 from kvstore.backends.cluster.pool.request_ids import IssuedRequestId
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy, rejects_idempotency_key
 from kvstore.errors import KvstoreError, OutcomeUnknown
-
-KEYLESS_S = 2.0
-"""After a node rejects a generated idempotency key, writes of the same kind go to that node without a key for this
-long.
-"""
 
 
 class IdempotencyKeys:
@@ -39,6 +34,7 @@ class IdempotencyKeys:
         self._key = request.idempotency_key
         self._may_date_key = request.is_key_optional and request.path == TXN
         self._id: IssuedRequestId | None = None
+        self._rejected_by: tuple[str, ...] = ()
         repeated_key = policy.key if policy.may_be_applied and policy.is_tied_to_secret else None
         if repeated_key and secret_checksums.belongs_to_other_secret(repeated_key, self._pinned_secret()):
             raise OutcomeUnknown(secret_checksums.OTHER_SECRET, outcome="unknown", idempotency_key=repeated_key)
@@ -46,8 +42,10 @@ class IdempotencyKeys:
     def drop_or_restore(self, endpoint: str) -> None:
         """Drop a generated key if this node has recently rejected one, and restore the request's key otherwise."""
         if not self._policy.may_be_applied:
-            is_rejected = self._pool.now_s() < self._pool.keyless_until_s.get(self._write_kind(endpoint), 0.0)
-            self._policy.key = None if self._request.is_key_optional and is_rejected else self._key
+            self._policy.key = None if self.is_rejected_by(endpoint) else self._key
+
+    def is_rejected_by(self, endpoint: str) -> bool:
+        return endpoint in self._rejected_by or self._pool.keyless.includes(endpoint, self._request, self._pool.now_s())
 
     def needs_clock(self, endpoint: str) -> bool:
         """Return True if the client must fetch the cluster's time to give this write a timestamped request id."""
@@ -93,10 +91,13 @@ class IdempotencyKeys:
         may_change = self._request.is_key_optional and not self._policy.may_be_applied
         if not (key and may_change and rejects_idempotency_key(error)):
             return False
-        if key.startswith(request_ids.PREFIX):
+        if key.startswith(request_ids.PREFIX) and "weak_prefix" not in error.fields:
             self._may_have_id = False
+        elif self._request.needs_level:
+            return False
         else:
-            self._pool.keyless_until_s[self._write_kind(endpoint)] = self._pool.now_s() + KEYLESS_S
+            self._rejected_by += (endpoint,)
+            self._pool.keyless.note_rejection(endpoint, self._request, error, self._pool.now_s())
         return True
 
     def finish(self, *, is_outcome_known: bool) -> None:
@@ -110,10 +111,3 @@ class IdempotencyKeys:
 
     def _pinned_secret(self) -> str:
         return self._pinned_headers().get("Authorization", "").removeprefix("Bearer ")
-
-    def _write_kind(self, endpoint: str) -> tuple[object, ...]:
-        """Return the properties of this request that determine whether a node accepts a generated idempotency key for
-        it.
-        """
-        request = self._request
-        return endpoint, request.method, request.query.get("consistency"), request.path in (BATCH, LISTING)

@@ -9,7 +9,7 @@ import pytest
 
 import kvstore
 from kvstore.api.parsers.durations import parse_duration
-from kvstore.backends.cluster.retries import idempotency_keys
+from kvstore.backends.cluster.pool import keyless_writes
 from tests.support.scripted_node import (
     UNAVAILABLE,
     UNKNOWN,
@@ -80,7 +80,7 @@ async def test_rejected_retry_leaves_the_outcome_unknown(rejection: Action) -> N
 async def test_node_without_idempotency_support_gets_each_write_once_without_a_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(idempotency_keys, "KEYLESS_S", 600)
+    monkeypatch.setattr(keyless_writes, "KEYLESS_S", 600)
     node = ScriptedNode(KEY_UNSUPPORTED, WRITTEN, Disconnect(), KEY_UNSUPPORTED)
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         await client.put("k", "v")
