@@ -35,6 +35,7 @@ WORKLOADS = (
     "mirror",
     "atomic-mirror",
     "quorums",
+    "bounded",
 )
 """The workload names from kvstore/tools/verify/plan.py, repeated here so that `--help` need not import the client."""
 RATE_MAX = 5_000

@@ -41,6 +41,8 @@ def describe_invocation(operation: Operation) -> str:
     names = ("ttl",) if operation.kind == OperationKind.ACQUIRE else ("lock", "fence", "ttl", "amount", "from", "to")
     if operation.kind.startswith("quorum-"):
         names = ("level", "r", "w", "n", "ttl", "via", "replay", "node")
+    elif operation.kind == OperationKind.BOUNDED_READ:
+        names = ("max_staleness", "via", "node")
     parts += [f"{name} {operation.extra[name]}" for name in names if name in operation.extra]
     return " ".join(parts)
 
@@ -53,8 +55,7 @@ def describe_completion(operation: Operation) -> str:
     if operation.kind == OperationKind.ACQUIRE and operation.outcome is Outcome.OK and "fence" in operation.extra:
         parts.append(f"fence {operation.extra['fence']}")
     parts += [flag for flag in ("deferred", "unreplicated") if operation.extra.get(flag)]
-    if "sum" in operation.extra:
-        parts.append(f"sum {operation.extra['sum']}")
+    parts += [f"{name} {operation.extra[name]}" for name in ("sum", "age") if name in operation.extra]
     if operation.outcome is Outcome.UNKNOWN and "error" in operation.extra:
         parts.append(str(operation.extra["error"]))
     return f"{operation.outcome}: {', '.join(parts)}" if parts else str(operation.outcome)

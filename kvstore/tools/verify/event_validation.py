@@ -106,6 +106,7 @@ _PROCESS_AND_TYPE: Final[_RequiredFields] = {("process",): _PROCESS, ("type",): 
 _OP_AND_KEY: Final[_RequiredFields] = {("op",): _ANY, ("key",): _ANY}
 _VALUE: Final[_RequiredFields] = {("value",): _ANY}
 _FENCE: Final[_RequiredFields] = {("fence",): _INTEGER}
+_BOUND: Final[_RequiredFields] = {("max_staleness",): _SECONDS, ("at",): _NUMBER}
 _QUORUM: Final[_RequiredFields] = {("level",): _LEVEL, ("n",): _INTEGER}
 _READ_QUORUM: Final[_RequiredFields] = {**_QUORUM, ("r",): _INTEGER}
 _INVOCATION_FIELDS: Final[Mapping[str, _RequiredFields]] = {
@@ -119,7 +120,7 @@ _INVOCATION_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.FENCED_PUT: {**_VALUE, ("lock",): _STRING, **_FENCE},
     OperationKind.TRANSFER: {**_VALUE, ("from",): _STRING, ("to",): _STRING, ("amount",): _INTEGER},
     OperationKind.EVENT: {("watcher",): _PROCESS},
-    OperationKind.MIRROR_READ: {("max_staleness",): _SECONDS, ("at",): _NUMBER},
+    **dict.fromkeys((OperationKind.MIRROR_READ, OperationKind.BOUNDED_READ), _BOUND),
     OperationKind.REPEAT: {("value",): _STRING},
     OperationKind.CHANGE: {("value",): _VALUES},
     OperationKind.POLICY: {("value",): _INTEGER},
@@ -138,6 +139,7 @@ _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.COUNT: {("value",): _NUMBER},
     OperationKind.ACQUIRE: {("fence", "value"): _INTEGER},
     **dict.fromkeys((OperationKind.VOTE, OperationKind.RESULT, OperationKind.MIRROR_READ), _VALUE),
+    OperationKind.BOUNDED_READ: _VALUE,
     OperationKind.CHANGE: {("value",): _VERSIONS},
     OperationKind.ENTRIES: {("value",): _ENTRIES},
     OperationKind.PLAN: {("value",): _VALUES},
@@ -149,6 +151,7 @@ _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
 _OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, _Rule]]] = {
     OperationKind.INCREMENT: {"sum": _NUMBER, "max": _NUMBER},
     OperationKind.MIRROR_READ: {"max_staleness": _SECONDS},
+    OperationKind.BOUNDED_READ: {"max_staleness": _SECONDS, "age": _SECONDS},
     OperationKind.AUDIT: {"min": _NUMBER},
     OperationKind.MIRROR_AUDIT: {"min": _NUMBER},
     OperationKind.PLAN: {"unknown": _KEYS},

@@ -14,7 +14,7 @@ The `type` of a completion is the outcome of the operation, and each outcome has
 - unknown: Every other case. The operation may take effect once at any later time, or never, so it stays open.
 
 The order of the lines defines real-time order. `at` is in seconds on one monotonic clock; it is used for display, for
-lock leases and for the bounds of mirrors. A process has at most one operation in flight. An operation without a
+lock leases and for staleness bounds. A process has at most one operation in flight. An operation without a
 completion has the outcome unknown.
 """
 
@@ -135,6 +135,11 @@ class OperationKind(StrEnum):
     """Read `key` from the mirror of this process, whose bound is `max_staleness` seconds.
 
     A success records `value` (null if the key is absent) and optionally `version`.
+    """
+    BOUNDED_READ = "bounded-read"
+    """Read `key` from the store with a bound of `max_staleness` seconds.
+
+    A success records `value` (null if the key is absent), and optionally `version` and the receipt's `age` in seconds.
     """
     POLICY = "policy"
     """Keep `value` history entries of each key that has the prefix `key`. The value 0 turns history off."""

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from kvstore.tools.verify.checkers import (
     bank,
+    bounded_reads,
     convergence,
     counters,
     idempotency,
@@ -44,6 +45,7 @@ CHECKERS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], 
     (_has_kind(OperationKind.REPEAT), idempotency.check),
     (watches.is_watch_operation, watches.check),
     (_has_kind(OperationKind.MIRROR_READ), mirrors.check),
+    (_has_kind(OperationKind.BOUNDED_READ), bounded_reads.check),
     (_has_kind(*key_history.KINDS), key_history.check),
     (_has_kind(*quorums.READS), quorums.check),
 )

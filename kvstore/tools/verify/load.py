@@ -269,7 +269,7 @@ class LoadGenerator:
         store = self.plan.open_store(endpoints, TIMEOUT_S, idempotent=idempotent)
         rng = random.Random(f"{self.plan.seed}/{workload}/{number}")
         weak_copies = copies if is_cluster else None
-        clocks_agree = self._clocks_agree and workload == "mixed"
+        clocks_agree = self._clocks_agree and workload in ("mixed", "bounded")
         return WorkloadClient(
             self.journal,
             workload,

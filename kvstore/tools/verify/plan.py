@@ -13,6 +13,7 @@ from kvstore.client.stores import store_for_address
 from kvstore.tools.verify.workloads.atomic_mirrors import AtomicMirrorWorkload
 from kvstore.tools.verify.workloads.atomic_operations import IdempotencyWorkload, IncrementWorkload
 from kvstore.tools.verify.workloads.bank import BankWorkload
+from kvstore.tools.verify.workloads.bounded_reads import BoundedReadWorkload
 from kvstore.tools.verify.workloads.key_history import HistoryWorkload
 from kvstore.tools.verify.workloads.keys import ConvergenceWorkload, CounterWorkload, RegisterWorkload, SetWorkload
 from kvstore.tools.verify.workloads.locks import LockWorkload, VoteWorkload
@@ -44,6 +45,7 @@ _KINDS: tuple[type[Workload], ...] = (
     MirrorWorkload,
     AtomicMirrorWorkload,
     QuorumWorkload,
+    BoundedReadWorkload,
 )
 WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in _KINDS}
 """All workload classes, by the name used in `--workload`."""

@@ -122,6 +122,8 @@ async def test_each_injected_bug_fails_its_check(
         ("stale-read", "quorums", "which is older than"),
         ("stale-batch", "quorums", "which is older than"),
         ("stale-count", "quorums", "A count"),
+        ("stale-read", "bounded", "A bounded read"),
+        ("stale-batch", "bounded", "A bounded read"),
     ],
 )
 async def test_finding_describes_the_injected_bug(

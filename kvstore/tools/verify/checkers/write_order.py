@@ -23,7 +23,7 @@ UNCONDITIONAL: Final = frozenset((OperationKind.PUT, OperationKind.DELETE, *WEAK
 
 
 def has_agreeing_clocks(operation: Operation) -> bool:
-    return operation.extra.get("clocks_agree") is True
+    return operation.extra.get("clocks_agree") is True and operation.kind != OperationKind.BOUNDED_READ
 
 
 def check(history: History) -> CheckResult:

@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, NamedTuple
 
-from kvstore.api.parsers.addresses import without_user
 from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.model.consistency import Level, majority, quorum_size
 from kvstore.errors import KvstoreError
@@ -105,10 +104,9 @@ class QuorumWorkload(RotatingKeyWorkload):
 
     def _at_random_node(self, worker: WorkloadClient) -> WorkloadClient:
         """Return a worker for one of the permanent nodes. A replaced node may serve old data when it comes back."""
-        names = {without_user(address): name for name, address in self._members.addresses.items()}
         pinned = worker.fork()
         address, pinned.client = worker.rng.choice(list(self._members.clients.items()))
-        pinned.node = names[address]
+        pinned.node = self._members.name_of(address)
         return pinned
 
     def _draw_quorum(self, worker: WorkloadClient, levels: Sequence[Consistency] = LEVELS) -> _Quorum:

@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Generic, TypeVar
 
+from kvstore.api.parsers.addresses import without_user
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.store import Store
 from kvstore.client.async_client import AsyncClient
@@ -33,6 +34,7 @@ from kvstore.values import Consistency
 READS = (
     OperationKind.READ,
     OperationKind.WEAK_READ,
+    OperationKind.BOUNDED_READ,
     OperationKind.READ_ALL,
     OperationKind.COUNT,
     OperationKind.RESULT,
@@ -218,6 +220,10 @@ class MemberClients:
     """The HTTP connection to kvstore nodes, for raw and admin requests. None for an engine or a file."""
     addresses: Mapping[str, str] = field(default_factory=dict)
     """The address of each node by name, including the nodes that join and leave during the run."""
+
+    def name_of(self, address: str) -> str:
+        """Return the name of the member that has this key in `clients`."""
+        return next(name for name, each in self.addresses.items() if without_user(each) == address)
 
 
 class Workload(ABC):
