@@ -36,6 +36,7 @@ def all_steps(options: argparse.Namespace) -> Iterator[Step]:
     yield from _seeds("liveness seeds", f"{simulator} --liveness", options.seeds // 5)
     yield from _seeds("mirror seeds", f"{simulator} --mirrors", options.seeds // 5)
     yield from _seeds("group seeds", f"{simulator} --groups", options.seeds // 5)
+    yield from _seeds("bounded seeds", f"{simulator} --bounded", options.seeds // 5)
     yield from _seeds("simulator seeds", simulator, options.seeds)
 
 

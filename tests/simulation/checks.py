@@ -11,7 +11,7 @@ from kvstore.storage.fences import merge_fences
 from kvstore.tools.verify.checkers import key_history, registers
 from kvstore.tools.verify.describe import describe_operation
 from kvstore.tools.verify.verdict import Verdict
-from tests.simulation import quorum_clients, weak_races
+from tests.simulation import bounded_clients, quorum_clients, weak_races
 from tests.simulation.history import ClientOperation, Violation, is_write, to_verify_history
 from tests.simulation.partitions import LATER_S
 
@@ -108,6 +108,7 @@ def check_run(world: SimulatedWorld) -> None:
     for mirror in world.mirrors:
         mirror.check()
     quorum_clients.check(world)
+    bounded_clients.check(world)
     for key, operations in sorted(world.history.by_key().items()):
         _check_values_were_written(key, operations)
         _check_versions_identify_values(world, key, operations)

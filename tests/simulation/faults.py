@@ -3,7 +3,7 @@
 Each mutant removes one rule from the product with a small patch, and has the options under which the resulting bug
 shows soonest. For a rule that only ensures progress, `draw_liveness_options(seed, shape)` gives such options. Seeds are
 tried in order until one reports a violation. `python -m tests.simulation.faults` runs all mutants, or only those named
-as arguments. The replacement functions are in mutant_patches.py and mirror_patches.py.
+as arguments. The replacement functions are in the files named *_patches.py.
 """
 
 from __future__ import annotations
@@ -85,6 +85,7 @@ from kvstore.cluster.watching.progress import ProgressRounds
 from kvstore.storage.ballot import NONE
 from kvstore.storage.log_finding import LogFinding
 from tests.simulation import (
+    bounded_patches,
     coordinator_failures,
     group_patches,
     group_scenarios,
@@ -216,6 +217,8 @@ _QUORUMS = replace(coordinator_failures.QUIET, quorum_clients=4, duration_s=4.0,
 _LOSSY_QUORUMS = replace(_QUORUMS, loss=0.1, timeout_s=0.5, think_s=0.05)
 HISTORY = replace(coordinator_failures.QUIET, history_clients=4, duration_s=3.0, think_s=0.1, delay_s=0.003)
 
+
+_BOUNDED = SimulationOptions(clients=0, bounded_clients=3, duration_s=8.0, think_s=0.3, timeout_s=1.0, down_s=0.7)
 
 MUTANTS = (
     Mutant(
@@ -1344,6 +1347,55 @@ MUTANTS = (
         "It returns the value that a committed transaction has replaced.",
         lambda: [patch.object(KeyReader, "begin_read", mutant_patches.read_without_outcome_lookup)],
         _QUORUMS,
+    ),
+    Mutant(
+        "bounded-proof-dated-at-its-end",
+        "A proof counts from the start of its strong read.",
+        "A read misses a write that was acknowledged while the replies were on their way.",
+        bounded_patches.date_proof_at_its_end,
+        replace(_BOUNDED, delay_s=0.005, tail=0.2, tail_s=0.5, reordering=True),
+    ),
+    Mutant(
+        "bounded-read-stale-without-quorum",
+        "Without a quorum, a read fails once its bound has passed.",
+        "A node that is cut off serves its last value forever.",
+        bounded_patches.ignore_bound_without_quorum,
+        replace(_BOUNDED, network_splits_rate=0.8),
+    ),
+    Mutant(
+        "bounded-read-ignores-expiry",
+        "A cached value is not served after its TTL.",
+        "A read returns an expired value.",
+        bounded_patches.ignore_expiry,
+        _BOUNDED,
+    ),
+    Mutant(
+        "bounded-absence-never-ages",
+        "The bound also applies to an absent key.",
+        "A read misses a key that was created long ago.",
+        bounded_patches.trust_absence_forever,
+        _BOUNDED,
+    ),
+    Mutant(
+        "bounded-age-understated",
+        "The receipt has the age of the proof.",
+        "A read misses a write that its receipt claims to cover.",
+        bounded_patches.understate_age,
+        _BOUNDED,
+    ),
+    Mutant(
+        "bounded-age-from-wall-clock",
+        "Ages come from a clock that cannot jump.",
+        "A proof looks new again after the clock is set back.",
+        bounded_patches.use_wall_clock,
+        replace(_BOUNDED, jumps_rate=1.0),
+    ),
+    Mutant(
+        "bounded-clock-stops-in-pause",
+        "Ages come from a clock that counts while the process is paused.",
+        "A node that resumes serves the values that it had before the pause.",
+        bounded_patches.stop_clock_during_pauses,
+        replace(_BOUNDED, pauses_rate=0.8),
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

@@ -71,6 +71,8 @@ class SimulationOptions:
     """Clients that increment and append at the weak level (see outbox_clients.py)."""
     quorum_clients: int = 0
     """Clients that read and write with random levels, `r` and `w` (see quorum_clients.py)."""
+    bounded_clients: int = 0
+    """Clients that read with a bound on staleness (see bounded_clients.py)."""
     mirror_clients: int = 0
     """Clients that keep a mirror of the keys (see mirror_clients.py)."""
     atomic_mirrors: float = 0.0
@@ -231,13 +233,23 @@ def draw_mirror_options(seed: int) -> SimulationOptions:
     random = Random(f"mirrors of {seed}")
     options = _draw_options_without_history(seed) if seed % 10 == 9 else draw_options(seed)
     return replace(
-        options,
+        _in_half_the_time(options),
         mirror_clients=random.randint(1, 3),
         mirror_delay_s=random.choice((0.0, 0.1, 1.0)),
         atomic_mirrors=0.7 if options.transaction_clients else 0.2,
-        duration_s=options.duration_s / 2,
-        **{each.name: 2 * getattr(options, each.name) for each in fields(options) if each.name.endswith("_rate")},
     )
+
+
+def draw_bounded_options(seed: int) -> SimulationOptions:
+    """Return a seed's faults in half the time, with bounded reads as most of the load."""
+    options = _in_half_the_time(_draw_single_key_options(seed))
+    moved = max(options.move_bytes_per_s, 2_000)
+    return replace(options, clients=1, lock_clients=0, vote_clients=0, bounded_clients=3, move_bytes_per_s=moved)
+
+
+def _in_half_the_time(options: SimulationOptions) -> SimulationOptions:
+    rates = {each.name: 2 * getattr(options, each.name) for each in fields(options) if each.name.endswith("_rate")}
+    return replace(options, duration_s=options.duration_s / 2, **rates)
 
 
 def draw_quorum_options(seed: int) -> SimulationOptions:
@@ -271,6 +283,7 @@ MODES = {
     "mirrors": (draw_mirror_options, "add clients that keep a mirror"),
     "quorums": (draw_quorum_options, "add clients with random levels, r and w"),
     "groups": (draw_group_options, "run groups of transactions beside crashes"),
+    "bounded": (draw_bounded_options, "run reads with a bound on staleness"),
 }
 """For each flag of the command line, the function that draws a seed's options, and the flag's help."""
 

@@ -36,6 +36,7 @@ from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 from kvstore.tools.verify.history import Recorder
 from tests.simulation import partitions
+from tests.simulation.bounded_clients import BoundedClient
 from tests.simulation.checks import LockChecker, VoteChecker
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.epoch_history import EpochHistory
@@ -130,6 +131,7 @@ class SimulatedWorld:
         self.transactions = TransactionHistory()
         self.history_calls = Recorder(self.loop.time)
         """The operations of the history clients, in the format of `kvstore verify`."""
+        self.bounded_calls = Recorder(self.loop.time)
         self.state_losses: list[tuple[float, int, bytes | None]] = []
         """The (time, host, key) of each state loss. The key is None if the whole data directory was affected."""
         self._random = random
@@ -291,6 +293,10 @@ class SimulatedWorld:
                 for number in range(options.quorum_clients)
             ),
             *(GroupClient(self, f"g{number}", self._random.getrandbits(64)) for number in range(options.group_clients)),
+            *(
+                BoundedClient(self, f"b{number}", self._random.getrandbits(64))
+                for number in range(options.bounded_clients)
+            ),
         ]
         await self._run_all([*(client.run() for client in clients), *self.injector.fault_loops(), self._heal_later()])
         healed_s = self.loop.time()
