@@ -238,10 +238,11 @@ class NodeComponents(ABC):
         )
         self.quotas = QuotaLedger(self.services, self.policies)
         guard = QuotaGuard(self.services, self.coordinator, self.sizes, self.quotas)
-        self.history = HistoryService(self.services, self.policies, self.locks.registers.keys)
         self.router = RequestRouter(
             self.services, self.coordinator, self.transactions, self.policies, guard, self.hints_bytes_max
         )
+        forget_reads = self.router.bounded_reads.forget_everywhere
+        self.history = HistoryService(self.services, self.policies, self.locks.registers.keys, forget_reads)
         self.outbox = self.router.outbox
         read = cast(ReadFunction, self.router.read)  # Only a fenced read has further outcomes.
         self.listings = OutboxListings(self.outbox, self.lister, read)
@@ -276,6 +277,7 @@ class NodeComponents(ABC):
         self.marks = RangeMarks(services, self.data_directory)
         self.snapshots = SnapshotService(services)
         self.restore_status = RestoreStatus(services)
+        self.restore_status.on_change = self.router.bounded_reads.forget
         self.heartbeats = Heartbeats(
             services,
             self.state_loss,

@@ -15,6 +15,7 @@ from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.model.problems import MemberReport
 from kvstore.cluster.model.stats import StatsSample
+from kvstore.cluster.protocol.messages.bounded_reads import ForgetReads
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.locks import LockPeerRequest
 from kvstore.cluster.protocol.messages.outbox import InspectOutbox
@@ -136,6 +137,7 @@ class RequestDispatcher:
             (StreamRequest, self._in_task(node.rebalancer.source.handle, "serve a partition transfer")),
             (AdoptPolicies, self._in_task(node.policies.handle, "adopt the policies")),
             (ReadQuotaUsage, _inline(node.quotas.handle)),
+            (ForgetReads, _inline(node.router.bounded_reads.handle)),
             (StatsRequest, self._in_task(self._send_stats, "send statistics")),
             (ReadRowSizes, self._in_task(partial(serve_row_sizes, node.services, node.traffic), "send row sizes")),
             (FetchSpans, self._in_task(node.tracer.handle, "send trace spans")),

@@ -11,8 +11,8 @@ from kvstore.backends.store import TIMEOUT_S, CallOptions, Store
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.keys.options import read_fence_option, resolve_fence, value_file_option
-from kvstore.cli.common.keys.requests import key_not_found, run_request, to_call_options
+from kvstore.cli.common.keys.options import max_staleness_option, read_fence_option, resolve_fence, value_file_option
+from kvstore.cli.common.keys.requests import key_not_found, run_request, to_read_options
 from kvstore.cli.common.keys.results import entry_fields, show_receipt
 from kvstore.cli.common.keys.value_files import refuse_to_overwrite_store, write_file
 from kvstore.cli.common.options import key_command, option, reading_options
@@ -26,9 +26,18 @@ from kvstore.values import Get, Value
 @read_fence_option
 @option("--at-least", metavar="VERSION", help="Never return a value older than this version, at any consistency level.")
 @option("--newer-than", metavar="VERSION", help="Exit with code 4 unless the value is newer than this version.")
+@max_staleness_option
 @reading_options
 def get_command(
-    options: CliOptions, /, key: str, file: str | None, fence: str | None, at_least: str | None, newer_than: str | None
+    options: CliOptions,
+    /,
+    key: str,
+    *,
+    file: str | None,
+    fence: str | None,
+    at_least: str | None,
+    newer_than: str | None,
+    max_staleness: float | None,
 ) -> None:
     """Print the value of KEY.
 
@@ -39,8 +48,10 @@ def get_command(
     if path is not None:
         refuse_to_overwrite_store(path)
     known_version = _unquote_version(newer_than)
-    get = Get(key, resolve_fence(options, fence))
-    call_options = replace(to_call_options(options), at_least=_unquote_version(at_least), newer_than=known_version)
+    token = resolve_fence(options, fence)
+    get = Get(key, token)
+    call_options = to_read_options(options, max_staleness, token)
+    call_options = replace(call_options, at_least=_unquote_version(at_least), newer_than=known_version)
     if options.targets_cluster:
         found = _read_from_cluster(options, get, call_options)
     else:

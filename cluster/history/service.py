@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -59,7 +59,14 @@ class HistoryService:
     None if no key under the prefix has a policy or a history.
     """
 
-    def __init__(self, services: NodeServices, policies: Policies, keys: InternalKeys) -> None:
+    def __init__(
+        self,
+        services: NodeServices,
+        policies: Policies,
+        keys: InternalKeys,
+        forget_reads: Callable[[bytes, float], Awaitable[None]],
+    ) -> None:
+        self._forget_reads = forget_reads
         self._policies = policies
         self._keys = keys
         self._now_s = services.context.clock.monotonic_s
@@ -196,7 +203,8 @@ class HistoryService:
             record = await self._keys.read(ERASURES_KEY, timeout_s)
             stored, version = (record.value, record.version) if record and record.value else (None, 0)
             if await self._keys.write(ERASURES_KEY, with_erasure(stored, erasure), version, timeout_s):
-                return
+                break
+        await self._forget_reads(erasure.name, timeout_s / 4)
 
     async def _erasures(self, timeout_s: float) -> list[Erasure]:
         record = await self._keys.read(ERASURES_KEY, timeout_s)

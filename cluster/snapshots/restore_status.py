@@ -7,6 +7,8 @@ data directory, and sends it with every heartbeat. A node learns of a restore fr
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
@@ -34,6 +36,8 @@ class RestoreStatus:
         two states is the newer one.
         """
         self.is_unfinished = bool(self.state % 2)
+        self.on_change: Callable[[], None] = lambda: None
+        """Is called when this node learns that a restore has begun or ended."""
 
     @property
     def began_ms(self) -> int:
@@ -52,6 +56,7 @@ class RestoreStatus:
         self.state = state
         self.is_unfinished = bool(state % 2)
         self._commits.set_metadata(RESTORE_STATE, str(state).encode())
+        self.on_change()
         if self.is_unfinished:
             log.warning("restore unfinished: this node rejects requests for data", reason=UNFINISHED)
         elif was_unfinished:

@@ -29,6 +29,12 @@ read_fence_option = option(
     help="Fencing token. After this read, the key rejects fenced writes from earlier holders of the lock. "
     "`kvstore lock run` sets this option for its command.",
 )
+max_staleness_option = click.option(
+    "--max-staleness",
+    type=DURATION,
+    help="Let the node answer from its memory, with a result that is at most this far behind, such as 2s. "
+    "This replaces --consistency and -r, and has no environment variable.",
+)
 value_options = combine_options(
     option("--ttl", type=DURATION, help="Time until the key expires, such as 30s, 5m or 7d. [default: no expiry]"),
     option("--keep-ttl", is_flag=True, help="Keep the expiry time of the key's current value."),

@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from kvstore.backends.arguments import normalize_operation, optional, to_idempotency_key
+import click
+from click.core import ParameterSource
+
+from kvstore.api.rules import validation
+from kvstore.backends.arguments import normalize_operation, optional, to_idempotency_key, with_bound
 from kvstore.backends.store import CallOptions, Store
 from kvstore.cli.common.connect import no_response_as_unreachable, with_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
@@ -14,7 +18,7 @@ from kvstore.cli.common.keys.options import parse_if_match, resolve_fence
 from kvstore.cli.common.keys.results import show_receipt, write_result_fields
 from kvstore.cli.common.terminal.output import escape_unprintable, show_fields
 from kvstore.errors import KvstoreError
-from kvstore.values import AtomicUpdate, Delete, Put
+from kvstore.values import AtomicUpdate, Delete, Fence, Put
 
 T = TypeVar("T")
 
@@ -23,6 +27,16 @@ def to_call_options(options: CliOptions) -> CallOptions:
     """Return the request options that the command line sets. Raises BadRequest for an invalid idempotency key."""
     idempotency_key = optional(to_idempotency_key, "--idempotency-key", options.idempotency_key)
     return CallOptions(options.consistency, options.r, options.w, options.timeout, idempotency_key)
+
+
+def to_read_options(options: CliOptions, max_staleness: float | None, fence: Fence | None) -> CallOptions:
+    """Return the options of a read. A bound on staleness replaces a level or an `r` that the environment sets."""
+    if max_staleness is None:
+        return to_call_options(options)
+    source_of = click.get_current_context().get_parameter_source
+    given = {name: True for name in ("consistency", "r") if source_of(name) is ParameterSource.COMMANDLINE}
+    validation.reject_with_bound(**given)
+    return with_bound(CallOptions(timeout_s=options.timeout), max_staleness, fence=fence)
 
 
 def run_request(

@@ -21,8 +21,11 @@ from kvstore.cluster.coordination.expiry import needs_read_back
 from kvstore.cluster.coordination.reading.at_least import read_at_least
 from kvstore.cluster.coordination.reading.key_reader import KeyReader
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.link.transport import ask_live_nodes
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest, TimedOut
+from kvstore.cluster.protocol.messages.bounded_reads import ForgetReads, ReadsForgotten
+from kvstore.cluster.protocol.messages.replication import Respond
 
 CACHE_BYTES_MAX = 32 << 20
 """The memory for cached results. Beyond it, the least recently read keys are evicted."""
@@ -36,6 +39,10 @@ REFRESH_SHARE = 1 / 3
 several round trips while the key is being written.
 """
 REFRESH_TIMEOUT_S = 5.0
+SHARED_READS_MAX = 2
+"""A request waits for at most this many reads of other requests, each for half of its remaining time. One may be stuck
+or have a shorter timeout, and its waiters then share the next one instead of all starting their own.
+"""
 CLOCK_RATE_MARGIN = 1.01
 """Ages are overstated by this factor, because a clock can run slow. That is twenty times the slew limit of ntpd."""
 SWEEP_INTERVAL_S = 10.0
@@ -98,21 +105,26 @@ class BoundedReads:
         return found
 
     async def read_from_quorum(self, request: ReadRequest) -> ReadOutcome:
-        """Wait for a strong read of the key. Share a running one if it began within the request's bound."""
+        """Wait for a strong read of the key. Share that of another request if it began within the request's bound."""
         assert request.max_staleness_s is not None
         began_s = self._clock.boot_time_s()
 
         def with_time_left() -> ReadRequest:
             return replace(request, timeout_s=request.timeout_s - (self._clock.boot_time_s() - began_s))
 
-        entry = self._entries.get(request.key)
-        if entry and not (shared := entry.latest).outcome.done() and shared.age_s(began_s) <= request.max_staleness_s:
+        shared = None
+        for _ in range(SHARED_READS_MAX):
+            entry = self._entries.get(request.key)
+            if entry is None or entry.latest is shared or entry.latest.age_s(began_s) > request.max_staleness_s:
+                break
+            shared = entry.latest
             self._note_use(request, entry)
-            await asyncio.wait([shared.outcome], timeout=request.timeout_s)
+            if not shared.outcome.done():
+                await asyncio.wait([shared.outcome], timeout=with_time_left().timeout_s / 2)
             if (found := self._result(shared, request, began_s)) is not None:
                 return found
-            if with_time_left().timeout_s <= 0:
-                return TimedOut(request.needed, 0, ())
+        if with_time_left().timeout_s <= 0:
+            return TimedOut(request.needed, 0, ())
         outcome = await asyncio.shield(self._begin_strong_read(with_time_left()).outcome)
         if isinstance(outcome, ReadOk) and not _has_version(outcome, request.at_least):
             return await read_at_least(self._services, self._reader, with_time_left())
@@ -126,6 +138,17 @@ class BoundedReads:
     def forget(self, prefix: bytes = b"") -> None:
         """Drop the results under a prefix, including those that running reads have yet to deliver."""
         self._remove_if(lambda key, _: key.startswith(prefix))
+
+    async def forget_everywhere(self, prefix: bytes, timeout_s: float) -> None:
+        """Make every reachable member forget a prefix. The others serve its old values for no longer than the bound."""
+        self.forget(prefix)
+        if self._services.gate.is_open:
+            peers = self._services.topology().peers_of(self._services.node_id)
+            await ask_live_nodes(self._context.transport, peers, ForgetReads(prefix), timeout_s)
+
+    def handle(self, request: ForgetReads, respond: Respond, token: int) -> None:
+        self.forget(request.prefix)
+        respond(token, ReadsForgotten())
 
     def _result(self, read: _StrongRead | None, request: ReadRequest, began_s: float) -> ReadOk | None:
         """Return the result of a strong read with its age, if it satisfies a request that began at this time.

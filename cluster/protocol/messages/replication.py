@@ -20,6 +20,7 @@ from kvstore.cluster.model.intents import TransactionStep
 from kvstore.cluster.model.keys import Key
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationResult
 from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
+from kvstore.cluster.protocol.messages.bounded_reads import ForgetReads, ReadsForgotten
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages.locks import LockPeerReply, LockPeerRequest, LockStepReply
 from kvstore.cluster.protocol.messages.outbox import InspectOutbox, OutboxSummary
@@ -387,6 +388,7 @@ PeerRequest = (
     | ReadRowSizes
     | AdoptPolicies
     | ReadQuotaUsage
+    | ForgetReads
     | FetchSpans
     | ReadChangeLog
     | ListExpiringKeys
@@ -422,6 +424,7 @@ PeerReply = (
     | RowSizesReply
     | PoliciesAdopted
     | QuotaUsage
+    | ReadsForgotten
     | FetchSpansReply
     | ChangeLogPage
     | ExpiringKeys

@@ -7,6 +7,7 @@ validated value.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from math import floor
 from typing import Any, get_args
 
 from kvstore.api import limits
@@ -130,8 +131,7 @@ def ttl_ms(duration_ms: float) -> int:
 
 def max_staleness_s(duration_ms: float) -> float:
     """Validate the bound of a read, and return it in seconds. It is rounded down to whole milliseconds."""
-    time_ms("max-staleness", duration_ms, 0, limits.STALENESS_S_MAX)
-    return int(round(duration_ms, 6)) / 1000
+    return time_ms("max-staleness", floor(round(duration_ms, 6)), 0, limits.STALENESS_S_MAX) / 1000
 
 
 def reject_with_bound(**arguments: object) -> None:

@@ -122,6 +122,11 @@ class Request(Struct, frozen=True):
         """Return True if the request's consistency level is weak or eventual, so that it needs no quorum by default."""
         return self.query.get("consistency", "strong") != "strong"
 
+    @property
+    def stays_near(self) -> bool:
+        """Return True if the nearest node should get the request even while that node reaches no quorum."""
+        return self.query.get("consistency", "strong") != "strong" or "max-staleness" in self.query
+
 
 class AlreadyApplied(Exception):
     """Raised when a response was lost, and the error of the retry proves that the earlier attempt was applied."""

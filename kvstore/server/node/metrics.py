@@ -281,6 +281,22 @@ def kvstore_handed_over(node: NodeParts) -> float:
     return node.cluster.coordinator.forwarded
 
 
+@counter("The number of keys read with max-staleness, by whether this node had to wait for a quorum.", "source")
+def kvstore_bounded_reads(node: NodeParts) -> MetricValue:
+    reads = node.cluster.router.bounded_reads
+    return {("memory",): reads.hits, ("quorum",): reads.misses}
+
+
+@counter("The number of strong reads that this node started in the background for reads with max-staleness.")
+def kvstore_bounded_refreshes(node: NodeParts) -> float:
+    return node.cluster.router.bounded_reads.refreshes
+
+
+@gauge("The estimated memory use of the results that this node keeps for reads with max-staleness.")
+def kvstore_bounded_cache_bytes(node: NodeParts) -> float:
+    return node.cluster.router.bounded_reads.cached_bytes
+
+
 @counter("The number of transaction intents that this node resolved because their coordinator was down or slow.")
 def kvstore_transactions_resolved(node: NodeParts) -> float:
     return node.cluster.transactions.abandoned.resolved

@@ -231,7 +231,7 @@ class OverloadController:
         """Raise OverloadRejection if the request is a strong read or write that would probably miss its deadline."""
         if admission not in (self.reads, self.writes) or params.level is not Level.STRONG:
             return
-        if not self.can_meet_deadline(admission, params.timeout_s):
+        if params.max_staleness_s is None and not self.can_meet_deadline(admission, params.timeout_s):
             raise OverloadRejection(admission.expected_s())
 
     def can_meet_deadline(self, admission: AdmissionController, timeout_s: float, count: int = 1) -> bool:
