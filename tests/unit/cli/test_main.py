@@ -59,6 +59,8 @@ def test_every_option_has_an_environment_variable_except_the_listed_ones() -> No
     without_variable -= {f"rollback --{flag}" for flag in ("prefix", "to", "dry-run", "yes")}
     for flag in ("keep-versions", "keep-for", "value-bytes-max", "keys-max", "bytes-max", "unset"):
         without_variable -= {f"policy set --{flag}", f"policy update --{flag}"}
+    for flag in ("--consistency", "-r", "-w", "--writes-need"):  # the defaults of requests must not become a policy
+        without_variable -= {f"policy set {flag}", f"policy update {flag}"}
     without_variable.discard("trace --write")  # a variable must not turn a read into a write
     without_variable -= {"incr --consistency", "append --consistency"}  # a default must not weaken them
     with_file_option = {option.split()[0] for option in without_variable if option.endswith(" --file")}

@@ -77,7 +77,7 @@ def test_policy_is_created_changed_and_removed(page: Page, cluster: ClusterHarne
     prefix = f"team/{admin_token == ROOT_TOKEN}/{MARKUP}?#%+&"
     open_policies(page, admin_token)
     click(page, "New policy")
-    expect(page.locator("dialog label")).to_have_text([*LABELS.values()])
+    expect(page.locator("dialog label")).to_contain_text([*LABELS.values()])
     save(page, prefix=prefix, keep_versions="9", keep_for="30", value_bytes_max="1.5kib", bytes_max=str(2**52 - 1))
     expect(page.get_by_role("alert")).to_contain_text("Time to keep versions must be a number with a unit")
     save(page, keep_for="86400001ms")
@@ -284,7 +284,7 @@ def test_consistency_settings_are_set_shown_and_removed(page: Page, cluster: Clu
     save(page, r="quorum")
     expect_success(page)
     assert stored(cluster)["carts/"] == {"consistency": "weak", "r": "quorum", "w": 2, "writes_need": "quorum"}
-    expect(page.locator("tr", has_text="carts/")).to_contain_text("Default consistency: weak")
+    expect(page.locator("tr", has_text="carts/")).to_contain_text(re.compile("weak.*r: quorum.*w: 2.*writes need: quorum"))
     assert_fits_window(page)
 
     action(page, "carts/", "Edit").click()

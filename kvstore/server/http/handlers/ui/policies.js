@@ -25,7 +25,8 @@ const withOwnColumn = (settings) => settings.filter((setting) => !isConsistencyS
 
 function consistencyCell(settings, policy) {
   const given = settings.filter((setting) => isConsistencySetting(setting) && policy[setting.name]);
-  return given.length ? given.map(({ name, label }) => h("div", {}, `${label}: ${policy[name]}`)) : null;
+  const text = (name) => (name === "consistency" ? policy[name] : `${name.replace("_", " ")}: ${policy[name]}`);
+  return given.length ? given.map(({ name, label }) => h("div", { title: label }, text(name))) : null;
 }
 
 function columnsFor(settings) {
