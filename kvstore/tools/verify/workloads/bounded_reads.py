@@ -9,7 +9,8 @@ import asyncio
 from functools import cache, partial
 from typing import Any
 
-from kvstore.errors import BadRequest, KvstoreError, Unsupported
+from kvstore.backends.cluster.encoding.unsupported import NOT_YET_SUPPORTED
+from kvstore.errors import KvstoreError, Unsupported
 from kvstore.tools.verify.history import OperationKind
 from kvstore.tools.verify.workloads.keys import KEYS_AT_ONCE, RegisterWorkload, delete, put, read_fields, write_fields
 from kvstore.tools.verify.workloads.worker import WorkloadClient
@@ -37,12 +38,14 @@ class BoundedReadWorkload(RegisterWorkload):
 
     async def set_up(self, worker: WorkloadClient) -> str | None:
         """Skip the workload if a node refuses the bound, as it does while a member runs the previous release."""
-        reads = (client.get(self._key("trial"), max_staleness=1) for client in self._members.clients.values())
-        for result in await asyncio.gather(*reads, return_exceptions=True):
-            if isinstance(result, Unsupported | BadRequest):
-                return f"not supported by the store ({result.detail.rstrip('.')})"
-            if isinstance(result, BaseException) and not isinstance(result, KvstoreError):
-                raise result
+        for client in self._members.clients.values():
+            try:
+                await client.get(self._key("trial"), max_staleness=1)
+            except KvstoreError as error:  # Any other error may be temporary.
+                if isinstance(error, Unsupported) or error.code == NOT_YET_SUPPORTED:
+                    return f"not supported by the store ({error.detail.rstrip('.')})"
+            else:
+                break  # A node accepts a bound only if all members do.
         return None
 
     async def step(self, worker: WorkloadClient) -> None:
