@@ -28,6 +28,7 @@ from tests.specification.rules.rate_limits import RateLimitRules
 from tests.specification.rules.registrations import RegistrationRules
 from tests.specification.rules.retries import RetryRules
 from tests.specification.rules.rollbacks import RollbackRules
+from tests.specification.rules.staleness import StalenessRules
 from tests.specification.rules.token_renewals import TokenRenewalRules
 from tests.specification.rules.tokens import TokenRules
 from tests.specification.rules.transfers import TransferRules
@@ -55,6 +56,7 @@ AREAS = {
     "consistency-policies": (ConsistencyPolicyRules,),
     "clocks": (ClockRules,),
     "quorums": (QuorumRules,),
+    "staleness": (StalenessRules, RestartRules),
     "everything": (
         *(RollbackRules, RetryRules, WeakChangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
         *(TransferRules, BackupRules, RestartRules),

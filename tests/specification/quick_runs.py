@@ -8,6 +8,7 @@ EXAMPLES = {
         **{"keys": 8, "history": 8, "locks": 4, "watches": 4, "copies": 3, "backups": 2, "everything": 2},
         **{"adapters": 15, "consul": 5, "commands": 10, "quotas": 3, "forgetting": 2, "mirrors": 2},
         "clocks": 1,
+        "staleness": 2,
         "consistency-policies": 1,
     },
     "node": {
@@ -17,6 +18,7 @@ EXAMPLES = {
         "mirrors": 2,
         "policy-changes": 2,
         "clocks": 1,
+        "staleness": 2,
     },
     "cluster": {
         **{"keys": 2, "outages": 5, "history": 2, "locks": 2, "forgetting": 1, "watches": 1, "everything": 1},
@@ -24,6 +26,7 @@ EXAMPLES = {
         "policy-changes": 1,
         "consistency-policies": 3,
         "clocks": 1,
+        "staleness": 2,
         "quorums": QUORUM_EXAMPLES,
     },
     "large": {"keys": 2, "everything": 1, "clocks": 1, "quorums": QUORUM_EXAMPLES},
@@ -35,7 +38,7 @@ EXAMPLES = {
 QUICK_AREAS = {
     "file": tuple(EXAMPLES["file"]),
     "node": ("keys", "history", "locks", "http", "tokens", "quotas", "cache-outages", "mirrors", "policy-changes"),
-    "cluster": ("outages", "quorums"),
+    "cluster": ("outages", "quorums", "staleness"),
     "etcd": ("keys",),
     "namespaced-file": ("keys", "locks"),
 }

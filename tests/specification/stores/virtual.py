@@ -76,6 +76,7 @@ class VirtualEnvironment(Environment):
             ),
             (time, "monotonic", loop.time),
             (SystemClock, "monotonic_s", staticmethod(loop.time)),
+            (SystemClock, "boot_time_s", staticmethod(loop.time)),
             (random.Random, "seed", self._seeding(random.Random.seed)),
             *socket_replacements(loop),
             *thread_replacements(loop),
