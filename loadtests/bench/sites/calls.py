@@ -23,6 +23,9 @@ REPEATED = frozenset({PUT, CALLS["cas"], CALLS["txn"], CALLS["lock"]})
 SECOND_KEY = "-second"
 """The suffix of a transaction's second key. The eventual put uses that key, because the weak put uses the first."""
 COUNTER_KEY = "-counter"
+BOUNDED_GET = "bounded get"
+"""round_trips.py leaves this call out, because its time depends on how often the key is read."""
+BOUND_S = 1.0
 
 
 def kvstore_calls(client: kvstore.AsyncClient) -> Calls:
@@ -45,6 +48,7 @@ def kvstore_calls(client: kvstore.AsyncClient) -> Calls:
         WEAK_PUT: lambda key: client.put(key, VALUE, consistency="weak"),
         EVENTUAL_PUT: lambda key: client.put(key + SECOND_KEY, VALUE, consistency="eventual"),
         WEAK_INCR: lambda key: client.incr(key + COUNTER_KEY, consistency="weak"),
+        BOUNDED_GET: lambda key: client.get(key, max_staleness=BOUND_S),
     }
 
 

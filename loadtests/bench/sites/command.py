@@ -9,11 +9,12 @@ import sys
 import click
 
 from loadtests.bench.client import etcd_unavailable_reason
+from loadtests.bench.sites.bounded_reads import BOUNDED_S, print_bounded_reads
 from loadtests.bench.sites.counters import print_counters
 from loadtests.bench.sites.outages import CUT_OFF_S, FAILOVER_S, print_cut_off, print_failover
 from loadtests.bench.sites.round_trips import print_round_trips
 
-PARTS = ("round-trips", "counters", "failover", "cut-off")
+PARTS = ("round-trips", "counters", "bounded", "failover", "cut-off")
 POSITIVE = click.FloatRange(0, min_open=True)
 
 
@@ -24,7 +25,8 @@ POSITIVE = click.FloatRange(0, min_open=True)
 @click.option(
     "--seconds",
     type=POSITIVE,
-    help=f"The length of a run. [default: {FAILOVER_S:g} in failover, {CUT_OFF_S:g} in cut-off]",
+    help=f"The length of a run. [default: {BOUNDED_S:g} in bounded, "
+    f"{FAILOVER_S:g} in failover, {CUT_OFF_S:g} in cut-off]",
 )
 def main(parts: tuple[str, ...], rtt_ms: float, keys: int, seconds: float | None) -> None:
     """Measure kvstore and etcd with one member at each of three sites. All parts run unless some are named.
@@ -44,6 +46,8 @@ def main(parts: tuple[str, ...], rtt_ms: float, keys: int, seconds: float | None
             print_round_trips(stores, rtt_ms, keys)
         elif part == "counters":
             print_counters(rtt_ms, keys)
+        elif part == "bounded":
+            print_bounded_reads(rtt_ms, seconds or BOUNDED_S)
         elif part == "failover":
             print_failover(stores, rtt_ms, seconds or FAILOVER_S)
         else:

@@ -7,11 +7,11 @@ import math
 import os
 import signal
 import statistics
-import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 
 from loadtests.bench.sites.calls import EVENTUAL_PUT, PUT, SECOND_KEY, WEAK_GET, WEAK_PUT
 from loadtests.bench.sites.deployment import SITES, STORES, Deployment, kvstore_sites
+from loadtests.bench.sites.fixed_rate import Times, at_fixed_rate
 from loadtests.bench.tables import print_markdown
 
 FAULTS = {"a member dies": signal.SIGKILL, "a member hangs": signal.SIGSTOP}
@@ -24,12 +24,7 @@ FAULT_FRACTION = 1 / 8
 CUT_OFF_S = 20.0
 CUT_OFF_PER_S = 5
 SLOW_S = 0.5
-CALL_S_MAX = 15.0
-"""A call that takes longer counts as failed. etcd's client has no timeout of its own."""
 HEADINGS = ("calls", "failed", f"slower than {SLOW_S:g} s", "median ms", "slowest ms")
-
-Times = list[float | None]
-"""The seconds that each call took, or None if it failed."""
 
 
 def print_failover(stores: Sequence[str], rtt_ms: float, seconds: float) -> None:
@@ -57,10 +52,10 @@ async def _fail_over(deployment: Deployment, victim: int, fault: signal.Signals,
     keys = _keys("key", seconds * FAILOVER_PER_S)
     used_keys = keys[: math.ceil(len(keys) * WARM_UP_FRACTION)]
     async with deployment.connect((victim + 1) % len(SITES), False) as calls:
-        await _at_fixed_rate(calls[PUT], used_keys, FAILOVER_PER_S)
+        await at_fixed_rate(calls[PUT], used_keys, FAILOVER_PER_S)
         asyncio.get_running_loop().call_later(seconds * FAULT_FRACTION, os.kill, deployment.system.pids[victim], fault)
         repeated = [used_keys[number % len(used_keys)] for number in range(len(keys))]
-        return await _at_fixed_rate(calls[PUT], repeated, FAILOVER_PER_S)
+        return await at_fixed_rate(calls[PUT], repeated, FAILOVER_PER_S)
 
 
 async def _cut_off(deployment: Deployment, seconds: float) -> dict[str, Times]:
@@ -71,27 +66,12 @@ async def _cut_off(deployment: Deployment, seconds: float) -> dict[str, Times]:
             os.kill(pid, signal.SIGSTOP)
         runs = {title: (calls[title], keys) for title in (WEAK_GET, WEAK_PUT, EVENTUAL_PUT)}
         runs["eventual put of a new key"] = (calls[EVENTUAL_PUT], _keys("new", len(keys)))
-        times = await asyncio.gather(*(_at_fixed_rate(*run, CUT_OFF_PER_S) for run in runs.values()))
+        times = await asyncio.gather(*(at_fixed_rate(*run, CUT_OFF_PER_S) for run in runs.values()))
     return dict(zip(runs, times, strict=True))
 
 
 def _keys(prefix: str, count: float) -> list[str]:
     return [f"{prefix}/{number}" for number in range(math.ceil(count))]
-
-
-async def _at_fixed_rate(call: Callable[[str], Awaitable[object]], keys: Sequence[str], per_s: float) -> Times:
-    """Start one call for each key at a fixed rate, whether or not the earlier calls have finished."""
-
-    async def timed(number: int, key: str) -> float | None:
-        await asyncio.sleep(number / per_s)
-        began_s = time.perf_counter()
-        try:
-            await asyncio.wait_for(call(key), CALL_S_MAX)
-        except Exception:  # The errors of the two clients have no other common base class.
-            return None
-        return time.perf_counter() - began_s
-
-    return await asyncio.gather(*(timed(number, key) for number, key in enumerate(keys)))
 
 
 def _cells(times: Times) -> list[str]:

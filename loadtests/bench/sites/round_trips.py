@@ -7,7 +7,7 @@ import statistics
 import time
 from collections.abc import Sequence
 
-from loadtests.bench.sites.calls import PUT, REPEATED
+from loadtests.bench.sites.calls import BOUNDED_GET, PUT, REPEATED
 from loadtests.bench.sites.deployment import SITES, STORES, Deployment
 from loadtests.bench.tables import print_markdown
 
@@ -44,6 +44,8 @@ async def _measure_site(deployment: Deployment, site: int, all_nodes: bool, key_
         for number in range(WARM_UP_PUTS):
             await calls[PUT](f"{prefix}warm-up/{number}")
         for title, call in calls.items():
+            if title == BOUNDED_GET:
+                continue
             if title in REPEATED:
                 await asyncio.gather(*map(call, keys))
             began_s = time.perf_counter()

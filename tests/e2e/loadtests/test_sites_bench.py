@@ -40,6 +40,12 @@ def test_an_increment_takes_time_to_reach_another_site() -> None:
     assert float(table["until a weak read at another site sees it"]["mean, round trips"]) >= 0.5
 
 
+def test_bounded_reads_are_measured_with_and_without_writes() -> None:
+    table = run("bounded --seconds 0.5")
+    assert list(table) == ["0", "3", "15"]
+    assert {(row["reads"], row["failed reads"], row["failed puts"]) for row in table.values()} == {("45", "0", "0")}
+
+
 def test_failover_is_measured_for_both_faults() -> None:
     table = run("failover --seconds 0.2")
     assert list(table) == [f"a member {fault}: {store}" for fault in ("dies", "hangs") for store in STORES]
