@@ -15,10 +15,12 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown, WriteOk, WriteOutcome, WriteRequest
 from kvstore.cluster.outbox.delivery import Delivery
-from kvstore.cluster.outbox.progress import DELIVERY_SHARE, POLL_S, UNDELIVERED, DeliveryProgress
+from kvstore.cluster.outbox.progress import DeliveryProgress
 from kvstore.cluster.outbox.store import OutboxStore
 from kvstore.storage.record import Record
 
+BATCH_WAIT_S = 0.5
+"""How long a weak delete waits for a running delivery of its key. Withdrawing that also delays its other keys."""
 Write = Callable[[WriteRequest], Awaitable[WriteOutcome]]
 
 
@@ -50,13 +52,9 @@ class OrderedDeletes:
         return await write(self._after_deliveries(request))
 
     async def _delete_and_cancel(self, request: WriteRequest, write: Write) -> WriteOutcome:
-        key, began_s = request.key, self._now_s()
-        deadline_s = began_s + request.timeout_s
+        key, deadline_s = request.key, self._now_s() + request.timeout_s
         with self._delivery.holding(key) as numbers:
-            while key in self._delivery.sending:  # That transaction could get a higher version than the tombstone.
-                if self._now_s() >= began_s + request.timeout_s * DELIVERY_SHARE:
-                    return ReplicasUnavailable(request.needed, 0, (), UNDELIVERED)
-                await asyncio.sleep(POLL_S)
+            await self._delivery.finish_or_withdraw(key, min(BATCH_WAIT_S, request.timeout_s / 4))
             outcome = await write(self._after_deliveries(replace(request, timeout_s=deadline_s - self._now_s())))
             if not isinstance(outcome, WriteOk):
                 return outcome

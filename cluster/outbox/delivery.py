@@ -40,7 +40,7 @@ from kvstore.cluster.model.outbox import (
 )
 from kvstore.cluster.model.requests import Condition, ConditionKind, ReadOk, ReadRequest, WriteOk
 from kvstore.cluster.outbox.dropped import TOO_LATE, DroppedChanges
-from kvstore.cluster.outbox.progress import has_majority, progress_key
+from kvstore.cluster.outbox.progress import POLL_S, has_majority, progress_key
 from kvstore.cluster.outbox.store import OutboxStore
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest, TxnCompleted
@@ -83,6 +83,8 @@ class _Batch:
     """The changes to apply, which leaves out the dropped ones."""
     size_bytes: int = 0
     count: int = 0
+    is_withdrawn: bool = False
+    """True if the batch must not begin to commit, because a weak delete has overtaken it."""
 
     @property
     def is_full(self) -> bool:
@@ -113,8 +115,8 @@ class Delivery:
         """The value of each marker that is known for certain, by process and partition."""
         self._busy: set[int] = set()
         self._batches = 0
-        self.sending: set[bytes] = set()
-        """The keys that the running batches may change."""
+        self._sending: dict[bytes, _Batch] = {}
+        """The running batch that may change each key."""
         self._held: Counter[int] = Counter()
         """The number of running weak deletes that may cancel each change. No batch takes such a change."""
         self._dropped_numbers: set[int] = set()
@@ -130,7 +132,7 @@ class Delivery:
             while store.by_partition:
                 for batch in self._next_batches():
                     self._busy.update(batch.changes)
-                    self.sending.update(batch.by_key)
+                    self._sending |= dict.fromkeys(batch.by_key, batch)
                     self._batches += 1
                     self._services.tasks.spawn(self._run_batch(batch), "deliver waiting changes")
                 await asyncio.sleep(PAUSE_S)
@@ -184,7 +186,8 @@ class Delivery:
                     await self._apply(batch)
         finally:
             self._busy.difference_update(batch.changes)
-            self.sending.difference_update(keys)
+            for key in keys:
+                del self._sending[key]
             self._batches -= 1
 
     @contextmanager
@@ -201,6 +204,20 @@ class Delivery:
                 self._held[number] -= 1
                 if not self._held[number]:
                     del self._held[number]
+
+    async def finish_or_withdraw(self, key: bytes, timeout_s: float) -> None:
+        """Ensure that no running batch gives a held key a higher version than this node's next ballot.
+
+        A batch that has begun to commit has its versions already. Any other is withdrawn, unless it ends in time.
+        """
+        services = self._services
+        now_s, partition = services.context.clock.monotonic_s, services.trees.partition_of(key)
+        deadline_s = now_s() + timeout_s
+        while (batch := self._sending.get(key)) and not batch.is_withdrawn:
+            if now_s() < deadline_s and has_majority(services, partition):
+                await asyncio.sleep(POLL_S)
+            else:
+                batch.is_withdrawn = True
 
     def cancel(self, key: bytes, numbers: Iterable[int], tombstone: Record) -> None:
         """Cancel held changes, because a weak delete has followed them. The key's later changes start from it.
@@ -288,9 +305,8 @@ class Delivery:
         # The new versions exceed the provisional ones, so that a read with at-least finds what it asks for.
         above = max(last.version for last in lasts.values())
         majority = self._services.topology().majority
-        match await self._transact(
-            TransactionRequest([*operations, *marks], majority, TIMEOUT_S, None, [], above=above)
-        ):
+        request = TransactionRequest([*operations, *marks], majority, TIMEOUT_S, None, [], above=above)
+        match await self._transact(replace(request, is_withdrawn=lambda: batch.is_withdrawn)):
             case TxnCompleted(TxnApplied(results)):
                 last = {key: result for (key, _), result in zip(operations, results, strict=False)}
                 bases = [self._base_after(batch.by_key[key], result, now_ms) for key, result in last.items()]
@@ -342,7 +358,10 @@ class Delivery:
 
     def _finish(self, delivered: Iterable[WaitingChange], bases: Iterable[Base]) -> None:
         for base in bases:
-            self._store.set_base(base)
+            known = self._store.by_key[base.key].start_from(None)
+            version = NONE if base.record is None else base.record.version
+            is_overtaken = known is not None and known.weak and known.value is None and known.version > version
+            self._store.set_base(Base(base.key, known, is_in_doubt=False) if is_overtaken else base)
         for change in delivered:
             self._remove(change)
 

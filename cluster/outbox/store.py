@@ -94,9 +94,9 @@ class KeyOutbox:
         return oldest is not None and oldest.number <= number
 
     def has_change(self, version: int) -> bool:
-        """Return True if the change with this provisional version is still waiting."""
-        older = (change.version for change in reversed(self.changes.values()) if change.version <= version)
-        return next(older, NONE) == version
+        """Return True if the change with this provisional version is still waiting to be applied."""
+        found = next((change for change in reversed(self.changes.values()) if change.version <= version), None)
+        return found is not None and found.version == version and not found.is_cancelled
 
     def start_from(self, current: Record | None) -> Record | None:
         """Return the record to which the changes can be added, given the one that a replica has."""
@@ -232,7 +232,8 @@ class OutboxStore:
     def remove(self, change: WaitingChange, *, is_applied: bool) -> None:
         outbox = self.by_key[change.key]
         partition = self._partition_of(change.key)
-        del outbox.changes[change.number], self.by_partition[partition][change.number]
+        change = outbox.changes.pop(change.number)  # It may have been cancelled since the caller saw it.
+        del self.by_partition[partition][change.number]
         if not self.by_partition[partition]:
             del self.by_partition[partition]
         self.size_bytes -= _size_of(change) + (0 if outbox.changes else OVERHEAD_BYTES)

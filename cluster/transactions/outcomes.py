@@ -109,6 +109,8 @@ class TransactionRequest(Struct, frozen=True):
     """How to record the changes, if any written key has history."""
     above: int = 0
     """A ballot that the new versions must exceed. It applies to a transaction with several operations."""
+    is_withdrawn: Callable[[], bool] | None = None
+    """Is asked just before a transaction with several operations commits. If it returns True, nothing is applied."""
 
     def read_only_keys(self) -> set[bytes]:
         """Return the keys that the request only compares or reads. A fencing token is stored on its key."""

@@ -188,6 +188,8 @@ class Transaction:
                 unconfirmed = check_locally(self._held)
             if unconfirmed is None:
                 obstacle = await self.confirm()
+        if self._request.is_withdrawn is not None and self._request.is_withdrawn():
+            obstacle = ReplicasUnavailable(self._request.needed, 0, ())
         result = obstacle or TxnApplied([self._results[index] for index in range(len(self._results))])
         if isinstance(result, _Definite) and (
             (self._is_change and obstacle is None) or self._request.idempotency_key is not None

@@ -39,6 +39,8 @@ def can_be_batched(request: TransactionRequest, majority: int) -> bool:
     operations = request.operations
     if request.rejection or request.above or request.needed > majority or request.timeout_s < TIMEOUT_S_MIN:
         return False
+    if request.is_withdrawn is not None:
+        return False
     if len(operations) == 1 and operations[0][1].condition.kind == ConditionKind.IF_VERSION:
         return False  # The primary lets the writers of such a key take turns (cas_queue.py).
     if len(operations) > OPERATIONS_MAX or sum(request.stored_sizes.values()) > VALUE_BYTES_MAX:

@@ -8,6 +8,7 @@ as arguments. The replacement functions are in the files named *_patches.py.
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -47,6 +48,7 @@ from kvstore.cluster.model.intents import ResolveIntent
 from kvstore.cluster.model.outbox import Base, RetiredRuns
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.outbox import delivery, progress
+from kvstore.cluster.outbox.listings import OutboxListings
 from kvstore.cluster.outbox.progress import DeliveryProgress
 from kvstore.cluster.outbox.service import Outbox
 from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore
@@ -93,6 +95,7 @@ from tests.simulation import (
     mirror_patches,
     mirror_scenarios,
     mutant_patches,
+    outbox_carts,
     outbox_clients,
     outbox_markers,
     outbox_sessions,
@@ -949,6 +952,30 @@ MUTANTS = (
         "A weak read misses a change.",
         lambda: [patch.object(Base, "or_newer", lambda self, current: self.record if self.is_in_doubt else current)],
         _OUTBOX,
+    ),
+    Mutant(
+        "outbox-left-out-of-listings",
+        "A listing includes or waits for the changes that its node has taken.",
+        "A client does not find the key that it has just changed.",
+        lambda: [patch.object(OutboxListings, "page", lambda self, request: self._lister.page(request))],
+        outbox_carts.OPTIONS,
+        outbox_carts.list_and_delete,
+    ),
+    Mutant(
+        "outbox-change-survives-delete",
+        "A weak delete cancels the earlier changes of its key in its node's outbox.",
+        "A deleted key comes back.",
+        lambda: [patch.object(delivery.Delivery, "cancel", lambda *_: None)],
+        outbox_carts.OPTIONS,
+        outbox_carts.list_and_delete,
+    ),
+    Mutant(
+        "outbox-delivery-overtakes-delete",
+        "A weak delete withdraws a delivery of its key that has not begun to commit.",
+        "A deleted key comes back.",
+        lambda: [patch.object(delivery.Delivery, "finish_or_withdraw", lambda *_: asyncio.sleep(0))],
+        outbox_carts.OPTIONS,
+        outbox_carts.delete_during_delivery,
     ),
     Mutant(
         "outbox-marker-shared-by-processes",

@@ -69,6 +69,23 @@ class CartClient(SimulatedClient):
         request = WriteRequest(key, None, "", *self._level(), TIMEOUT_S)
         return isinstance(await self._send(lambda node: node.router.write(request)), WriteOk)
 
+    async def delete_while_delivery_stalls(self, after_s: float) -> None:
+        """Stall the delivery's transaction, as a slow peer would, until a weak delete has been acknowledged."""
+        self.host = 0
+        delivery = self.world.machines[self.host].process.node.outbox.delivery
+        transact, is_deleted = delivery._transact, asyncio.Event()
+
+        async def stalled(request: TransactionRequest) -> Any:
+            await is_deleted.wait()
+            return await transact(request)
+
+        delivery._transact = stalled
+        assert await self._append("cart", b"old")
+        await asyncio.sleep(after_s)
+        request = WriteRequest(b"cart", None, "", Level.WEAK, 1, TIMEOUT_S)
+        assert isinstance(await self._send(lambda node: node.router.write(request)), WriteOk)
+        is_deleted.set()
+
     async def cut_off_nodes(self) -> None:
         while True:
             await asyncio.sleep(self.random.uniform(0.3, 2.0))
@@ -94,10 +111,22 @@ async def list_and_delete(world: SimulatedWorld) -> None:
     finally:
         faults.cancel()
     world.network.heal_all()
+    await _wait_for_deliveries(world)
+    assert any(results)
+    for client, expected in zip(clients, results, strict=True):
+        await client.check_final(expected)
+
+
+async def delete_during_delivery(world: SimulatedWorld, after_s: float = 0.2) -> None:
+    await asyncio.sleep(outbox_sessions.SETTLED_S)
+    client = CartClient(world, "cart", 0)
+    await client.delete_while_delivery_stalls(after_s)
+    await _wait_for_deliveries(world)
+    await client.check_final({"cart": None})
+
+
+async def _wait_for_deliveries(world: SimulatedWorld) -> None:
     nodes = [machine.process.node for machine in world.machines]
     await world.wait_until(
         lambda: not any(node.undelivered_writes().waiting for node in nodes), 60.0, "all is delivered"
     )
-    assert any(results)
-    for client, expected in zip(clients, results, strict=True):
-        await client.check_final(expected)

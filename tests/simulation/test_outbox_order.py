@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AppendAction
 from kvstore.cluster.model.requests import ListRequest, ReplicasUnavailable, WriteOk, WriteRequest
+from kvstore.cluster.recovery.state_loss import ALONE_AFTER_S
 from tests.simulation import outbox_carts
 from tests.simulation.runner import run_seed
 from tests.simulation.test_outbox import change, heal_and_deliver, node_of
@@ -99,6 +101,10 @@ def test_weak_delete_at_a_cut_off_site_cancels_only_the_earlier_changes() -> Non
         refused = WriteRequest(b"c/kept", None, "", Level.WEAK, 2, 4.0)
         assert isinstance(await site.send(lambda node: node.router.write(refused)), ReplicasUnavailable)
         assert isinstance(await site.put("c/kept", None), ReplicasUnavailable)
+        machine = site.world.machines[HERE]
+        machine.kill("to read the outbox from the disk")
+        machine.start()
+        await asyncio.sleep(2 * ALONE_AFTER_S)
         expected = [(b"c/again", b"x"), (b"c/kept", b"1")]
         assert await all_pages(site, 10) == expected
         await heal_and_deliver(site)
@@ -106,3 +112,22 @@ def test_weak_delete_at_a_cut_off_site_cancels_only_the_earlier_changes() -> Non
         assert node_of(site).outbox.delivery.dropped.count == 0
 
     at_sites(script)
+
+
+@pytest.mark.parametrize("after_s", [0.0, 0.2, 1.0])
+def test_weak_delete_succeeds_while_a_new_partition_interrupts_a_delivery(after_s: float) -> None:
+    async def script(site: Site) -> None:
+        site.world.network.isolate(HERE)
+        await change(site, "k")
+        await asyncio.sleep(after_s)
+        assert isinstance(await site.put("k", None, Level.WEAK), WriteOk)
+        assert site.took_s < 2
+        await heal_and_deliver(site)
+        assert await site.get("k") is None
+
+    at_sites(script)
+
+
+@pytest.mark.parametrize("after_s", quick_first(1, [0.2, 0.0]))
+def test_weak_delete_stays_later_than_a_delivery_that_resumes(after_s: float) -> None:
+    run_seed(0, outbox_carts.OPTIONS, script=partial(outbox_carts.delete_during_delivery, after_s=after_s))

@@ -38,8 +38,8 @@ async def require_seen(context: RequestContext, key: bytes, *, is_read: bool) ->
         return
     if session.reserve(key) is None:
         context.upgrade_to_strong()
-    is_estimate = is_read and context.params.level is not Level.STRONG
-    await follow_changes(context, [key], "read" if is_read else "written", uses_outbox=is_estimate)
+    uses_outbox = (is_read or context.request.method == "DELETE") and context.params.level is not Level.STRONG
+    await follow_changes(context, [key], "read" if is_read else "written", uses_outbox=uses_outbox)
     context.params = replace(context.params, at_least=max(context.params.at_least, session.reserve(key) or 0))
 
 

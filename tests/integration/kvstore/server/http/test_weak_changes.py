@@ -196,3 +196,12 @@ async def test_cut_off_node_lists_counts_and_deletes_its_waiting_changes(cut_off
         assert await client.delete_prefix("cart/") == 2
         assert await client.count() == 1
         assert await client.get("cart/b") is None
+
+
+async def test_session_deletes_its_waiting_change_at_a_cut_off_node(cut_off_node: HttpNode) -> None:
+    async with kvstore.connect_async(f"http://127.0.0.1:{cut_off_node.port}") as client:
+        session = client.session(consistency="weak")
+        await session.incr("n", 5, consistency="weak")
+        await session.delete("n")
+        assert await session.get("n") is None
+        assert await session.incr("n", consistency="weak") == 1
