@@ -13,7 +13,7 @@ from kvstore.cluster.coordination.reading.at_least import read_at_least
 from kvstore.cluster.coordination.reading.bounded_reads import BoundedReads
 from kvstore.cluster.coordination.reading.replicating_read import read_and_replicate
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.history.enforcement import PolicyEnforcer, operation_of
+from kvstore.cluster.history.enforcement import PolicyEnforcer, operation_of, policy_changed
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
@@ -253,14 +253,17 @@ class RequestRouter:
 
     def begin_change(self, request: ChangeRequest, on_outcome: Callable[[Any], None]) -> None:
         """Start a weak increment or append, which waits in this node's outbox."""
-        self.outbox.begin_change(request, on_outcome)
+        if self._policies.prefixes and self.enforcer.is_too_weak(request.key, request.level, 1):
+            on_outcome(policy_changed(1))
+        else:
+            self.outbox.begin_change(request, on_outcome)
 
     async def transact(
         self, request: TransactionRequest, author: Author | None = None, *, is_admitted: bool = False
     ) -> TransactionOutcome:
         """Run a transaction or an atomic operation under the policies of its keys.
 
-        `is_admitted` is for the changes in the outbox, which have passed their quotas already.
+        `is_admitted` is for the changes in the outbox, which have passed their quotas and `writes_need` already.
         """
         if self._outbox_keys and (deleted := _deleted_keys(request)):
             waited = await self.outbox.progress.wait_for_keys(deleted, request.timeout_s)
@@ -272,6 +275,10 @@ class RequestRouter:
             if not isinstance(left_s, float):
                 return left_s
             request = replace(request, timeout_s=left_s)
+        if self._policies.consistency.prefixes and not is_admitted:
+            written = (key for key, operation in request.operations if operation.writes)
+            if any(self.enforcer.is_too_weak(key, Level.STRONG, request.needed) for key in written):
+                return policy_changed(request.needed)
         has_quota = self._quotas.prefixes and any(self._has_quota(key) for key, _ in request.operations)
         if is_admitted or not has_quota or request.rejection:
             return await self._transact_admitted(request, author)

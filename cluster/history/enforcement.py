@@ -13,8 +13,10 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.key_queue import RETRY_AFTER_S
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency_policies import allows_write
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.intents import TxnApplied
+from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import (
     DIGITS_MAX,
     AddAction,
@@ -86,7 +88,16 @@ class PolicyEnforcer:
     def _is_affected(self, request: WriteRequest) -> bool:
         policy = self._policies.table.policy_of(request.key)
         is_restricted = bool(policy.keep_versions) or policy.is_too_large(request.value)
+        if policy.writes_need and self.is_too_weak(request.key, request.level, request.needed):
+            return True
         return is_restricted or self._is_in_transition(request.key, request.request_id)
+
+    def is_too_weak(self, key: bytes, level: Level, needed: int) -> bool:
+        """Return True if a write is below the `writes_need` of its key. Its outcome is then policy_changed()."""
+        policy = self._policies.consistency.policy_of(key)
+        if not policy.writes_need or key.startswith(REGISTER_PREFIX):
+            return False
+        return not allows_write(policy, level, needed, self._services.topology().n)
 
     def _is_in_transition(self, key: bytes, request_id: RequestId | None) -> bool:
         """Return True if attempts of the request may have run both as a plain write and as a transaction."""
@@ -119,6 +130,8 @@ class PolicyEnforcer:
                 return [ReplicasUnavailable(first.needed, 0, ())]
             if not self._policies.is_loaded or (len(requests) == 1 and not self._is_affected(first)):
                 return [await self._coordinator.write(replace(first, timeout_s=timeout_s))]
+        if any(self.is_too_weak(request.key, request.level, request.needed) for request in requests):
+            return [policy_changed(first.needed)] * len(requests)
         if not is_strong:
             policy = self._policies.table.policy_of(first.key)
             return [PolicyViolation(first.key, 0 if policy.keep_versions else policy.value_bytes_max)]
@@ -225,6 +238,14 @@ class PolicyEnforcer:
         operations = [(key, replace(operation, request_id=None))]
         outcome = await self._transact(replace(request, operations=operations, idempotency_key=idempotency_key))
         return Unknown(request.needed, 0, (), None, is_id_reused=True) if isinstance(outcome, TxnKeyReused) else outcome
+
+
+def policy_changed(needed: int) -> ReplicasUnavailable:
+    """Return the outcome of a write that is below `writes_need` although the HTTP server has accepted it.
+
+    The node has learned of the policy in between. A retry gets the level and the `w` that it needs, or a clear refusal.
+    """
+    return ReplicasUnavailable(needed, 0, (), "a policy's writes_need has changed since the request arrived")
 
 
 def _is_in_own_range(operation: AtomicOperation, number: str) -> bool:

@@ -23,6 +23,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.lease import EXPIRED_AFTER_S, PolicyLease, majorities
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
 from kvstore.cluster.membership.health import HealthFlag
+from kvstore.cluster.model.consistency_policies import ConsistencyPolicies
 from kvstore.cluster.model.history_loss import HistoryLoss, history_loss
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
 from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, POLICIES_MAX, PolicyChange, PolicyTable
@@ -122,6 +123,7 @@ class Policies:
         self.cleanup = CleanupRequests()
         self._saved = services.engine.metadata.get(SAVED_POLICIES)
         self.table = PolicyTable.decode(self._saved)
+        self.consistency = ConsistencyPolicies(self.table)
         self.prefixes: tuple[bytes, ...] = ()
         """Writes to other keys need no attention, except from their quotas."""
         self._update_prefixes()
@@ -182,6 +184,7 @@ class Policies:
             if value != self._saved:
                 self._saved = value
                 earlier, self.table = self.table, PolicyTable.decode(value)
+                self.consistency = ConsistencyPolicies(self.table)
                 self._note_outdated_writes(earlier)
                 self._services.commits.set_metadata(SAVED_POLICIES, value)
                 if value:

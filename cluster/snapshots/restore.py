@@ -82,8 +82,10 @@ class BackupRestorer:
         self._context = services.context
         self._marker_register = registers.of(RESTORE_KEY)
 
-    async def restore_part(self, part: RestorePart) -> None:
+    async def restore_part(self, part: RestorePart, *, needs_all: bool = False) -> None:
         """Write one part of a backup. The first part starts the restore, and the last part finishes it.
+
+        With `needs_all`, every replica must store the part's keys. Otherwise a majority is enough.
 
         Raises:
             TooFewReplicas: Too few replicas were available. Some entries may have been written.
@@ -115,7 +117,7 @@ class BackupRestorer:
             await self._raise_promises(floor)
         await self._restore_locks_and_votes(part.entries, marker.fence)
         plain = [entry for entry in part.entries if entry.key[0] or entry.key.startswith(POLICY_AND_HISTORY_KEYS)]
-        await self._write_entries(plain, ballots, marker.fence)
+        await self._write_entries(plain, ballots, marker.fence, needs_all)
         if part.is_last:
             # The restored values are dated by their versions, which must not lie in the future once clients see them.
             if 0 <= (lead_ms := marker.fence + 1 - clock.now_ms()) <= LEAD_MS_MAX + 1:
@@ -254,7 +256,9 @@ class BackupRestorer:
         locks = {entry.key for entry in entries if entry.key.startswith(LOCK_PREFIX)}
         await for_each_concurrently([*votes, *sorted(locks)], change, REGISTERS_AT_ONCE)
 
-    async def _write_entries(self, entries: Sequence[SnapshotEntry], ballots: range, fence: int) -> None:
+    async def _write_entries(
+        self, entries: Sequence[SnapshotEntry], ballots: range, fence: int, needs_all: bool
+    ) -> None:
         """Write a backup's user keys, policies and history to their replicas.
 
         Like an unconditional put, this skips the Paxos prepare phase.
@@ -283,7 +287,7 @@ class BackupRestorer:
             def is_stored(key: bytes) -> bool:
                 replied = skipped.keys() & topology.replicas_of(key)
                 holders = [node_id for node_id in replied if key not in skipped[node_id]]
-                return topology.votes_of(key)(holders) >= topology.majority
+                return topology.votes_of(key)(holders) >= (topology.n if needs_all else topology.majority)
 
             # Keys with the same replicas have the same votes unless a replica skipped them, so one stands for all.
             samples = [group[0].key for group in accepts_by_quorum.values()]

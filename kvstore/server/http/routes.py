@@ -18,6 +18,7 @@ from kvstore.server.http.handlers.keys import atomic_operations, kv, weak_change
 from kvstore.server.http.handlers.keys.renewals import renewable
 from kvstore.server.http.handlers.leases import locks
 from kvstore.server.http.handlers.multi_key import batch, prefixes
+from kvstore.server.http.handlers.multi_key.batch_policies import with_policies
 from kvstore.server.http.handlers.multi_key.calls import begin_calls, post_calls
 from kvstore.server.http.handlers.multi_key.listing import count_keys, list_keys
 from kvstore.server.http.handlers.multi_key.txn import look_up_txn, post_txn
@@ -29,6 +30,7 @@ from kvstore.server.http.handlers.streams.watch_compare import post_compare
 from kvstore.server.http.handlers.streams.watch_progress import begin_progress, post_progress
 from kvstore.server.http.idempotency.recorded_responses import idempotent, look_up_recorded
 from kvstore.server.http.idempotency.replays import replaying
+from kvstore.server.http.parsing import key_uses
 from kvstore.server.http.parsing.conditions import reject_fence
 from kvstore.server.http.parsing.key_path import decode_key, decode_name
 from kvstore.server.http.parsing.lock_bodies import VOTE_BODY_BYTES_MAX
@@ -65,6 +67,19 @@ ANY_TOKEN = Requirement(Scope.NOTHING, allows_offline=True)
 HEALTH = Requirement(Scope.HEALTH, allows_offline=True)
 METRICS = Requirement(Scope.METRICS, allows_offline=True)
 PUBLIC = Requirement(Scope.ANYBODY)
+
+_KEY_USES: dict[str, key_uses.FindKeyUse] = {
+    "read": key_uses.of_get,
+    "put": key_uses.of_put_or_delete,
+    "delete": key_uses.of_put_or_delete,
+    **{spec.name: key_uses.of_change if spec in CHANGES else key_uses.of_atomic_operation for spec in ATOMIC},
+    "listing": key_uses.of_listing,
+    "count": key_uses.of_listing,
+    "sweep": key_uses.of_prefix_delete,
+    "txn": key_uses.of_transaction,
+    "batch": key_uses.in_body,
+}
+"""Route.find_key_use by the name of the query parser. A node does not start if a parser with a level is missing."""
 
 
 def _accepts_json(headers: Headers) -> None:
@@ -114,6 +129,8 @@ class _Routes:
     ) -> None:
         """Add a route. A GET route also serves HEAD. `parser` names a query parser, and Route describes the rest."""
         parse_name = decode_key if path in KEY_PREFIXES else decode_name if path in NAME_PREFIXES else None
+        if self._parsers[parser].has_level:
+            options["find_key_use"] = _KEY_USES[parser]
         route = Route(requires, kind, self._parsers[parser], parse_name, serve, check, **options)
         by_method = (self.by_prefix if parse_name else self.by_path).setdefault(path, {})
         by_method[method] = renewable(route) if is_renewable else route
@@ -173,7 +190,7 @@ def _add_multi_key_routes(routes: _Routes, streams: EventStreams) -> None:
     add("POST", paths.WATCH_PROGRESS, post_progress, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_progress)
     add("POST", paths.CALLS, post_calls, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_calls)
     add("POST", paths.TXN, post_txn, PER_OPERATION, "batch", "txn", _json_body, replay=replaying(look_up_txn))
-    post_batch = idempotent(batch.post_batch, BATCH_BODY_BYTES_MAX, batch.replicate_replayed)
+    post_batch = with_policies(idempotent(batch.post_batch, BATCH_BODY_BYTES_MAX, batch.replicate_replayed))
     replay = replaying(partial(look_up_recorded, BATCH_BODY_BYTES_MAX, replicate=batch.replicate_replayed))
     add("POST", paths.BATCH, post_batch, PER_BATCH_OPERATION, "batch", "batch", _json_body, replay=replay)
 

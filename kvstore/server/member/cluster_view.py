@@ -110,6 +110,8 @@ class ClusterView:
         self.cluster_name = config.cluster_name
         self._started_s = float("inf")
         self.gate = cluster.gate
+        self.policies = cluster.policies
+        """This node's copy of the policies, which it has even while it is not serving."""
         self.restore_status = cluster.restore_status
         self.cluster_time_ms = cluster.ballots.cluster_time_ms
         self.mixed_until_ms = self.cluster_time_ms()

@@ -29,7 +29,7 @@ from kvstore.server.auth.tokens import SECRET
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.access.identification import identity_header
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY, KV_FENCE, fence_from_headers
-from kvstore.server.http.parsing.parameters import QueryParams, QueryParser, timeout_in_query
+from kvstore.server.http.parsing.parameters import ANY_DEFAULTS, QueryParams, QueryParser, timeout_in_query
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.member.cluster_view import ClusterView
@@ -132,6 +132,10 @@ class AuthContext(Protocol):
     params: QueryParams
 
     @property
+    def has_consistency_policies(self) -> bool:
+        """Whether a policy may choose the request's level. The token is then checked again once the level is known."""
+
+    @property
     def route(self) -> ProtectedRoute | None:
         """The route of the request, or None if the request has not been admitted yet."""
 
@@ -209,7 +213,7 @@ class AccessControl:
         if scope is Scope.EVERYTHING:
             self.require(caller, permission, b"")
             return
-        params = route.query_parser.parse(context.query, self._view.topology.n)
+        params = self._parse_query(context, route)
         spans = caller.permissions.permitted_ranges(permission, params.prefix.encode())
         if scope is Scope.KEY:
             self.require(caller, permission, params.key)
@@ -301,7 +305,7 @@ class AccessControl:
             return True
         request = context.request
         is_admitted = context.route is not None
-        params = context.params if is_admitted else route.query_parser.parse(context.query, self._view.topology.n)
+        params = context.params if is_admitted else self._parse_query(context, route)
         if params.level is Level.STRONG:
             return False
         if request.method in ("GET", "HEAD"):
@@ -309,6 +313,10 @@ class AccessControl:
         # The handler rejects an automatic idempotency key on a weak write, and the client then retries without one.
         is_automatic = params.idempotency in ("auto", request_ids.LOGGED)
         return is_automatic or not (params.idempotency or IDEMPOTENCY_KEY in request.headers)
+
+    def _parse_query(self, context: AuthContext, route: ProtectedRoute) -> QueryParams:
+        defaults = ANY_DEFAULTS if context.has_consistency_policies else None
+        return route.query_parser.parse(context.query, self._view.topology.n, defaults)
 
     def _look_up_caller(self, context: AuthContext, header: str) -> Caller:
         if not header:

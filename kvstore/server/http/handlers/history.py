@@ -19,6 +19,7 @@ from kvstore.api.rules.policy_warnings import loss_warning, policy_warnings
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.history.policies import LossNotAccepted, NeedsMoreMembers, NotInForce, TooManyPolicies
 from kvstore.cluster.history.service import HistoryService
+from kvstore.cluster.model.consistency_policies import tightens_writes_need
 from kvstore.cluster.model.gaps import Gap
 from kvstore.cluster.model.history import Entry
 from kvstore.cluster.model.history_loss import HistoryLoss, loss_on_removal
@@ -162,6 +163,12 @@ async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple
     with _errors("changed"):
         policies = cluster.policies
         down = cluster.down_members()
+        if down and tightens_writes_need(policies.table, policies.table.with_policy(prefix, change, 0), prefix):
+            detail = (
+                f"Member unavailable: every member must confirm a stricter writes_need, but {', '.join(down)} cannot "
+                "be reached. Nothing was changed. Bring all members back, or remove those that are lost."
+            )
+            raise Problem("quorum-unavailable", detail)
         need = policies.why_needed(down)
         try:
             before, after = await policies.change(
@@ -182,6 +189,8 @@ async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple
     only_relaxes_quota = before.only_relaxes_quota(prefix, change, context.service.wall_ms())
     try:
         missing = await policies.announce(max(deadline_s - now_s(), timeout_s / 2))
+        if missing and _needs_every_member(before, after, prefix):
+            raise NotInForce(missing)
     except NotInForce as error:
         missing = error.missing
         if not only_relaxes_quota:
@@ -192,6 +201,12 @@ async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple
     earlier = "The earlier quota may apply" if only_relaxes_quota else "Weak writes may follow the earlier policy"
     warning = f"{earlier} on {', '.join(missing)} until a majority is reachable from there."
     return before, after, [warning] if missing else []
+
+
+def _needs_every_member(before: PolicyTable, after: PolicyTable, prefix: bytes) -> bool:
+    """Return True if a change tightens `writes_need`, or may repeat one that did. No lease stops a weak write."""
+    is_repetition = before.by_prefix == after.by_prefix and prefix in after.changed_ms
+    return tightens_writes_need(PolicyTable() if is_repetition else before, after, prefix)
 
 
 async def list_entries(context: RequestContext) -> Response:

@@ -105,6 +105,19 @@ def reject_weak_automatic_key(context: RequestContext) -> None:
     An idempotency key needs a majority of replicas, but the application chose a level that works without one.
     """
     if context.params.idempotency in ("auto", request_ids.LOGGED) and context.params.level is not Level.STRONG:
-        raise invalid_parameter(
+        error = invalid_parameter(
             "idempotency", "automatic idempotency keys require a strong write; retry without an Idempotency-Key"
         )
+        if context.has_consistency_policies and "consistency=" not in context.query:
+            level = {"consistency": str(context.params.level)} if context.params.follows_policy else {}
+            error.fields = {**error.fields, **level, "weak_prefix": _prefix_with_same_policy(context)}
+        raise error
+
+
+def _prefix_with_same_policy(context: RequestContext) -> str | None:
+    """Return a prefix of the request's key under which all keys have the same defaults, or None if none is known."""
+    if context.route is None or context.route.parse_name is None:
+        return None
+    index = context.service.view.policies.consistency
+    prefix = max(filter(context.name.startswith, index.prefixes), default=None)
+    return prefix.decode() if prefix is not None and {*index.prefixes_under(prefix)} == {prefix} else None

@@ -59,7 +59,10 @@ def replaying(look_up: Lookup) -> Callable[[RequestContext, KvstoreError], Await
         parameters = context.route.query_parser
         lacks_replicas = rejection.code == "quorum-unavailable" and context.params.writes_needed > topology.majority
         query = [part for part in context.query.split("&") if part and part.partition("=")[0] not in _DELIVERY_OPTIONS]
-        if not lacks_replicas and (needed := _requested_copies(context.query, topology.n)) > topology.majority:
+        needed = _requested_copies(context.query, topology.n)
+        if rejection.code in _TEMPORARY and context.key_use is not None:  # The `w` may come from a policy.
+            needed = max(needed, context.params.writes_needed)
+        if not lacks_replicas and needed > topology.majority:
             query.append(f"w={needed}")
         try:
             context.params = parameters.parse(

@@ -13,7 +13,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from math import inf
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -22,7 +22,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.operations import ATOMIC, CHANGES, NEVER, OperationSpec
 from kvstore.api.rules import validation
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.cluster.model.consistency import BOUNDED, Level
+from kvstore.cluster.model.consistency import BOUNDED, Level, adjusted_quorum_size
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.usage import DEPTH_MAX
@@ -70,6 +70,18 @@ CACHED_QUERIES_MAX = 1_024
 _TIMEOUT = re.compile(r"(?:^|&)timeout=([0-9a-z.]+)(?:&|$)")
 _NOT_WITH_BOUND = ("consistency", "r", "w", "idempotency")
 _RETRY_PARAMETERS = ("change_id", "retry_after_ms", "retry_at")
+
+
+class PolicyDefaults(NamedTuple):
+    """The level, `r` and `w` that policies give to a query that names none. See policy_defaults.py."""
+
+    level: Level
+    r: int
+    w: int
+
+
+ANY_DEFAULTS = PolicyDefaults(Level.WEAK, 1, 1)
+"""For reading a query before its policies are known. It rejects nothing that other defaults would accept."""
 
 
 class QueryParams(msgspec.Struct, frozen=True, gc=False):
@@ -125,6 +137,10 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     retry_at: str = ""
     accept_loss: str | None = None
     """The id of the only loss of history that a policy change may cause, or None to allow any."""
+    follows_policy: bool = False
+    """True if the query was parsed with PolicyDefaults."""
+    named: frozenset[str] = frozenset()
+    """Which of `consistency`, `r` and `w` the query has. It is empty unless `follows_policy` is True."""
 
     def at_strong_level(self, majority: int) -> QueryParams:
         """Return a copy of the parameters with the strong consistency level and quorums of at least a majority."""
@@ -160,24 +176,25 @@ class QueryParser:
         self._names = names
         self._required = required
         self._integers = integers
-        self._default_level = default_level
+        self.default_level = default_level
         self._defaults = defaults
         self.has_level = "consistency" in names
-        self._cache: dict[str, QueryParams] = {}
+        self._cache: dict[str | tuple[str, PolicyDefaults], QueryParams] = {}
         self._n = 0
 
-    def parse(self, query: str, n: int) -> QueryParams:
+    def parse(self, query: str, n: int, policy: PolicyDefaults | None = None) -> QueryParams:
         """Parse a raw query string for a cluster with `n` replicas per key. Raises BadRequest."""
         if n != self._n:
             self._cache.clear()
             self._n = n
-        params = self._cache.get(query)
+        cache_key = query if policy is None else (query, policy)
+        params = self._cache.get(cache_key)
         if params is None:
-            params = self._parse(query, n)
+            params = self._parse(query, n, policy)
             if len(self._cache) >= CACHED_QUERIES_MAX:
                 self._cache.clear()
             if not params.change_id:  # Every id is new.
-                self._cache[query] = params
+                self._cache[cache_key] = params
         return params
 
     def requested_level(self, query: str) -> str:
@@ -186,11 +203,11 @@ class QueryParser:
             fields = _split(query)
             if "max-staleness" in fields:
                 return BOUNDED
-            return validation.level(fields["consistency"]) if "consistency" in fields else self._default_level
+            return validation.level(fields["consistency"]) if "consistency" in fields else self.default_level
         except BadRequest:
             return ""
 
-    def _parse(self, query: str, n: int) -> QueryParams:
+    def _parse(self, query: str, n: int, policy: PolicyDefaults | None) -> QueryParams:
         fields = _split(query)
         for name in fields:
             if name not in self._names:
@@ -210,7 +227,8 @@ class QueryParser:
         if "max-staleness" in values:
             validation.reject_with_bound(**{name: values.get(name) for name in _NOT_WITH_BOUND})
             values["consistency"] = Level.STRONG
-        level = values.pop("consistency", Level.STRONG if values.get("snapshot") else self._default_level)
+        default_level = self.default_level if policy is None else policy.level
+        level = values.pop("consistency", Level.STRONG if values.get("snapshot") else default_level)
         if values.get("snapshot") and level is not Level.STRONG:
             raise invalid_parameter("snapshot", "a snapshot needs the strong level; leave out `consistency`")
         if values.get("release") and values.get("snapshot", "") in ("", NEW_SNAPSHOT):
@@ -220,6 +238,10 @@ class QueryParser:
         if values.keys() & _RETRY_PARAMETERS not in (set(), {"change_id"}, {*_RETRY_PARAMETERS}):
             raise invalid_parameter("change_id", "a retry needs all of change_id, retry_after_ms and retry_at")
         reads, writes = (validation.replicas(name, values.pop(name, None), level, n) for name in ("r", "w"))
+        if policy is not None:
+            reads = reads if "r" in fields else adjusted_quorum_size(level, n, policy.r)
+            writes = writes if "w" in fields else adjusted_quorum_size(level, n, policy.w)
+            values |= {"follows_policy": True, "named": frozenset(fields.keys() & {"consistency", "r", "w"})}
         renamed = {_FIELDS.get(name, name.replace("-", "_")): value for name, value in values.items()}
         return QueryParams(level, reads, writes, **self._defaults | renamed)
 

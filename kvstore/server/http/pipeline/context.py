@@ -25,7 +25,8 @@ from kvstore.server.auth.keyring import Caller
 from kvstore.server.http.access.authorization import InvalidToken
 from kvstore.server.http.admission.value_budget import release_when_sent
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
-from kvstore.server.http.parsing.parameters import QueryParams
+from kvstore.server.http.parsing.parameters import ANY_DEFAULTS, QueryParams
+from kvstore.server.http.parsing.policy_defaults import KeyUse, policy_defaults
 from kvstore.server.http.pipeline.errors import PATHS_WITH_RECEIPT, render_problem, unexpected_error_problem
 from kvstore.server.http.pipeline.retries import IdempotencyState
 from kvstore.server.http.pipeline.route import Route
@@ -87,8 +88,8 @@ class RequestContext:
 
     __slots__ = ("_dispatcher", "_idempotency", "_on_response", "_received_s", "_reservation", "admission",
                  "audit_entries", "body", "body_bytes", "caller", "client", "counts_as_latency", "ended_s", "is_call",
-                 "is_offline", "level", "name", "params", "parse_cache", "query", "request", "request_id", "route",
-                 "service", "session", "started_s", "token_refresh_succeeded", "traced_keys")  # fmt: skip
+                 "is_offline", "key_use", "level", "name", "params", "parse_cache", "query", "request", "request_id",
+                 "route", "service", "session", "started_s", "token_refresh_succeeded", "traced_keys")  # fmt: skip
 
     name: Any
     """The decoded key or name in the path. The dispatcher sets it only for routes that have `parse_name`."""
@@ -112,6 +113,8 @@ class RequestContext:
         self.client = client
         self.caller = dispatcher.anonymous_caller
         self.query = ""
+        self.key_use: KeyUse | None = None
+        """The argument of apply_policies(), if that has been called."""
         self.token_refresh_succeeded: bool | None = None
         """Whether the node could reload the cluster's access tokens for this request, or None if it did not have to."""
         self.is_offline = False
@@ -235,6 +238,37 @@ class RequestContext:
         """Count the request as this many against its token's rate limit. Call this before any work: it may raise."""
         if (rates := self.service.rates) is not None:
             rates.admit_operations(self.caller, operations, self._dispatcher.clock())
+
+    @property
+    def has_consistency_policies(self) -> bool:
+        """Whether any policy of the cluster has a consistency setting."""
+        return bool(self.service.view.policies.consistency.prefixes)
+
+    def apply_policies(self, use: KeyUse) -> None:
+        """Parse the query with the defaults from the policies of these keys, and enforce their `writes_need`.
+
+        Raises BadRequest, or Problem if the result is a strong request with an offline token.
+        """
+        assert self.route is not None
+        self.key_use = use
+        parser, n = self.route.query_parser, self.service.view.topology.n
+        named = parser.parse(self.query, n, ANY_DEFAULTS)
+        defaults = None
+        if named.max_staleness_s is None:
+            index = self.service.view.policies.consistency
+            defaults = policy_defaults(index, use, named, parser.default_level, n)
+        self.params = parser.parse(self.query, n, defaults)
+        self.level = self.params.level
+        if self.is_offline:
+            self.reauthenticate()
+
+    def reparse_query(self) -> None:
+        """Parse the query again, because the policies or the number of replicas may have changed during the upload."""
+        assert self.route is not None
+        if self.key_use is None:
+            self.params = self.route.query_parser.parse(self.query, self.service.view.topology.n)
+        else:
+            self.apply_policies(self.key_use)
 
     def upgrade_to_strong(self) -> None:
         """Run the request at the strong level. Raises Problem if its token was accepted only as an offline token."""

@@ -34,6 +34,7 @@ from kvstore.server.http.admission.overload import NODE, VITAL, renews_key
 from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.parsing.conditions import reject_date_conditions
 from kvstore.server.http.parsing.malformed import parse_error_problem, recover_request_line
+from kvstore.server.http.parsing.parameters import ANY_DEFAULTS
 from kvstore.server.http.pipeline import event_source
 from kvstore.server.http.pipeline.audit import audit_lines
 from kvstore.server.http.pipeline.context import ClientInfo, OnResponse, RequestContext
@@ -88,6 +89,7 @@ class Dispatcher:
         self._routes = routes
         self._observer = observer
         self._view = service.view
+        self._policies = service.view.policies
         self._metrics = service.metrics
         self._wall_ms = service.wall_ms
         self._overload = service.overload
@@ -131,7 +133,7 @@ class Dispatcher:
         3. The caller has the permission that the route requires, and is within its rate limit.
         4. No restore is unfinished, if the route reads or writes data.
         5. Admission control has capacity for this kind of request.
-        6. The headers, the key or name, and the query parameters are valid.
+        6. The headers, the key or name, and the query parameters are valid, and meet the policies of the keys.
         7. The request can probably finish before its deadline.
 
         Raises KvstoreError, OverloadRejection or TokenRefreshNeeded.
@@ -160,8 +162,16 @@ class Dispatcher:
             context.parse_cache[route.check_headers] = True
         if route.parse_name is not None:
             context.name = route.parse_name(name)
-        params = route.query_parser.parse(query, self._view.topology.n)
-        context.params = params
+        if self._policies.consistency.prefixes and route.find_key_use is not None:
+            params = route.query_parser.parse(query, self._view.topology.n, ANY_DEFAULTS)
+            key = context.name if route.parse_name is not None else None
+            if (use := route.find_key_use(key, params, request.headers, self._policies.consistency)) is None:
+                context.params = params  # The handler applies the policies once it has the body.
+                return route
+            context.apply_policies(use)
+            params = context.params
+        else:
+            params = context.params = route.query_parser.parse(query, self._view.topology.n)
         if admission is not None and admission.in_flight >= SHORT_QUEUE and not renews_key(request.headers):
             self._overload.check_deadline(admission, params)
         if route.query_parser.has_level:

@@ -8,6 +8,7 @@ from typing import Generic, TypeVar
 
 from kvstore.errors import KvstoreError
 from kvstore.server.http.access.authorization import ProtectedRoute
+from kvstore.server.http.parsing.key_uses import FindKeyUse
 from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.response import Response
 
@@ -34,6 +35,8 @@ class Route(ProtectedRoute, Generic[Context]):
 
     An earlier attempt may have succeeded.
     """
+    find_key_use: FindKeyUse | None = None
+    """Finds the keys whose policies apply. Every route with a consistency level has it."""
     is_rate_limited: bool = True
     """Whether a request counts against its token's rate limit. A request of the kind VITAL never does."""
     renewal: Route[Context] | None = None

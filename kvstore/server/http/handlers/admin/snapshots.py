@@ -13,6 +13,7 @@ from kvstore.api.bodies.snapshot_pages import ABSENT_MEMBER, NEEDS_PERMISSION, P
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.api.rules import validation
 from kvstore.cluster.history.policies import NotInForce
+from kvstore.cluster.model.consistency_policies import ConsistencyPolicies
 from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, txn_record_of
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS, KEY_BYTES_MAX, REGISTER_PREFIX, TOKENS_KEY
@@ -130,8 +131,9 @@ async def restore(context: RequestContext) -> Response:
     rows = _validate_part(part, limit)
     context.audit_entries = [{"restored": len(part.entries), **({"keep_tokens": True} if part.keep_tokens else {})}]
     context.exclude_from_latency()
+    needs_all = _needs_all_replicas(context, part)
     try:
-        await cluster.for_snapshots().restorer.restore_part(part)
+        await cluster.for_snapshots().restorer.restore_part(part, needs_all=needs_all)
         if rows:
             register, now_ms = cluster.register(TOKENS_KEY), context.service.wall_ms()
             await restored_tokens.add(register, rows, now_ms, STEP_TIMEOUT_S, keep=part.keep_tokens)
@@ -148,6 +150,22 @@ async def restore(context: RequestContext) -> Response:
     except SnapshotError as error:
         raise Problem("restore-refused", f"Restore rejected. {error}. {_effect_of_rejection(part)}.") from None
     return json_response({})
+
+
+def _needs_all_replicas(context: RequestContext, part: RestorePart) -> bool:
+    """Return True if a key of the part has writes_need=all. Raises Problem if a member is down in that case."""
+    cluster = context.service.cluster
+    restored = next((entry.value for entry in part.entries if entry.key == POLICIES_KEY), None)
+    index = ConsistencyPolicies(PolicyTable.decode(restored)) if restored else context.service.view.policies.consistency
+    keys = (entry.key for entry in part.entries if entry.key[0] and index.policy_of(entry.key).writes_need == "all")
+    if (key := next(keys, None)) is not None and (down := cluster.down_members()):
+        detail = (
+            f"Restore interrupted: the policy of the prefix {index.source_of_writes_need(key).decode()!r} has "
+            f"writes_need=all, but {', '.join(down)} cannot be reached. This request wrote nothing. "
+            "Bring all members back, and run the restore again."
+        )
+        raise Problem("quorum-unavailable", detail)
+    return key is not None
 
 
 async def accept_partial(context: RequestContext) -> Response:

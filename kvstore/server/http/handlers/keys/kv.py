@@ -103,15 +103,6 @@ class _WriteHeaders(msgspec.Struct, frozen=True, gc=False):
     is_copy: bool
 
 
-def reparse_query(context: RequestContext) -> None:
-    """Parse the query again after the body has arrived. Raises BadRequest.
-
-    The number of replicas, and with it the size of a majority, may have changed while the body was being received.
-    """
-    assert context.route is not None
-    context.params = context.route.query_parser.parse(context.query, context.service.view.topology.n)
-
-
 async def get(context: RequestContext) -> None:
     await sessions.require_seen(context, context.name, is_read=True)
     begin_get(context, b"")
@@ -151,7 +142,10 @@ async def put_or_delete(context: RequestContext) -> None:
     is_put = context.request.method == "PUT"
     write_headers = _check_headers(context)
     body = await context.read_body(context.service.value_bytes_max if is_put else 0)
-    reparse_query(context)
+    level = context.params.level
+    context.reparse_query()
+    if context.params.level is not level:  # A policy has changed, and the new level may not allow the headers.
+        write_headers = _check_headers(context)
     await sessions.require_seen(context, context.name, is_read=False)
     _write(context, write_headers, body if is_put else None)
 

@@ -57,7 +57,7 @@ def weak_change(key: bytes, edit: AtomicOperation, params: QueryParams) -> Chang
     assert isinstance(action, AddAction | AppendAction)
     if type(action) is AddAction and (action.minimum or action.maximum):
         validation.require_strong("counter with min or max", params.level, "written")
-    if params.writes_needed > 1:
+    if params.writes_needed > 1 and ("w" in params.named or not params.follows_policy):  # A default `w` does not apply.
         validation.require_strong("change with w above 1", params.level, "written")
     return ChangeRequest(key, action, edit.ttl_ms, params.level, params.timeout_s)
 

@@ -17,7 +17,7 @@ from kvstore.api.rules import validation
 from kvstore.cluster.model.consistency import BOUNDED, Level
 from kvstore.cluster.model.requests import DELIVERY_FLAGS
 from kvstore.server.http.handlers.copies import exempt_policies, reject_copy_if_promoted
-from kvstore.server.http.handlers.keys.kv import BOUND_FEATURE, reparse_query
+from kvstore.server.http.handlers.keys.kv import BOUND_FEATURE
 from kvstore.server.http.handlers.multi_key.batch_parsing import CHANGE_NAMES, ReceivedOperation, parse_batch, summarize
 from kvstore.server.http.handlers.multi_key.batch_run import prepare_run
 from kvstore.server.http.idempotency.replication import FirstAttempt, not_replicated, replicate_keys, time_left_s
@@ -36,10 +36,11 @@ async def post_batch(context: RequestContext) -> Response:
     sessions.reject(context)
     exempted = exempt_policies(context)
     operations = parse_batch(await context.read_body(BATCH_BODY_BYTES_MAX))
-    reparse_query(context)
+    context.reparse_query()
     if context.params.max_staleness_s is not None:
         _check_bounded(context, operations)
     is_weak_by_default = context.params.level is not Level.STRONG and "consistency=" not in context.query
+    is_weak_by_default &= not context.params.follows_policy
     if is_weak_by_default and any(summarize(operation).op in CHANGE_NAMES for operation in operations):
         context.upgrade_to_strong()  # The node's default level never weakens an increment or an append.
     context.count_operations(len(operations))

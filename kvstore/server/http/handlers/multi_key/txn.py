@@ -29,6 +29,7 @@ from kvstore.server.http.idempotency.replays import Replay
 from kvstore.server.http.parsing.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, reject_conditions
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.parsing.parameters import parse_field
+from kvstore.server.http.parsing.policy_defaults import KeyUse
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
@@ -54,6 +55,8 @@ async def post_txn(context: RequestContext) -> Response:
     """Run a transaction, and respond with one result for each operation. Comparisons have no result."""
     validation.require_strong("transaction", context.params.level, "written")
     edits, locations = await _parse_request(context, context.service.value_bytes_max)
+    if context.has_consistency_policies:
+        context.apply_policies(KeyUse(writes=[key for key, edit in edits if edit.writes], needs_strong=True))
     context.count_operations(len(edits))
     fingerprint = atomic_writes.fingerprint_of(context, edits)
     completed = await atomic_operations.transact(context, edits, fingerprint)

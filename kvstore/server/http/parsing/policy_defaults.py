@@ -1,0 +1,113 @@
+"""Chooses the level, `r` and `w` of a request from the policies of its keys, and refuses a write that is too weak.
+
+A value in the query comes first, then the policies' defaults, and then the node's default.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import lru_cache
+from typing import NamedTuple
+
+from msgspec import Struct
+
+from kvstore.cluster.model.consistency import Level, majority
+from kvstore.cluster.model.consistency_policies import ConsistencyPolicies, allows_write, replicas_required
+from kvstore.cluster.model.policies import Policy
+from kvstore.cluster.model.policy_settings import SettingValue
+from kvstore.errors import BadRequest, NeedsStrong
+from kvstore.server.http.parsing.parameters import PolicyDefaults, QueryParams
+
+_WEAKEST_FIRST = (Level.EVENTUAL, Level.WEAK, Level.STRONG)
+
+
+class KeyUse(Struct, frozen=True, gc=False):
+    """What a request does with its keys. A prefix in place of a key stands for the keys that get its settings."""
+
+    reads: Collection[bytes] = ()
+    writes: Collection[bytes] = ()
+    changes: Collection[bytes] = ()
+    """Those of `writes` that are incremented or appended to. The node's default level does not apply to them."""
+    needs_strong: bool = False
+    """True if the request has a feature that works only at the strong level, such as a condition."""
+
+
+class _Policies(NamedTuple):
+    """The distinct policies of the keys in a KeyUse."""
+
+    reads: frozenset[Policy]
+    writes: frozenset[Policy]
+    changes: frozenset[Policy]
+
+
+def policy_defaults(
+    index: ConsistencyPolicies, use: KeyUse, params: QueryParams, node_level: Level, n: int
+) -> PolicyDefaults | None:
+    """Return the defaults for a request, or None if none of its keys has a consistency setting.
+
+    `params` is the query as parsed with ANY_DEFAULTS. Raises BadRequest if it asks for less than `writes_need`.
+    """
+    of = index.policy_of
+    found = _Policies(frozenset(map(of, use.reads)), frozenset(map(of, use.writes)), frozenset(map(of, use.changes)))
+    level = params.level if "consistency" in params.named else Level.STRONG if use.needs_strong else None
+    w = params.writes_needed if "w" in params.named else 0
+    chosen = _choose(found, level, w, node_level, n)
+    if isinstance(chosen, Policy):
+        key = next(key for key in use.changes if of(key) == chosen) if chosen in found.changes else None
+        key = next(key for key in use.writes if of(key) == chosen) if key is None else key
+        raise _refusal(index.source_of_writes_need(key), chosen, params, chosen in found.changes, n)
+    return chosen
+
+
+@lru_cache(1_024)
+def _choose(found: _Policies, level: Level | None, w: int, node_level: Level, n: int) -> PolicyDefaults | Policy | None:
+    """Return the defaults, or the policy that refuses the request. `level` and `w` are None and 0 unless fixed."""
+    if not any(policy.has_consistency_settings for policy in found.reads | found.writes):
+        return None
+    r = max((_count(policy.r, n) for policy in found.reads), default=1)
+    required = max((replicas_required(policy, n) for policy in found.writes), default=1)
+    default_w = max([required, *(_count(policy.w, n) for policy in found.writes)])
+    level = level or _default_level(found, w or default_w, node_level)
+    for policy in found.writes:
+        is_in_outbox = (
+            policy in found.changes and level is not Level.STRONG
+        )  # Only one node has such a change at first.
+        needed = 1 if is_in_outbox else w or default_w
+        if not allows_write(policy, level, needed, n) or (w and w < replicas_required(policy, n)):
+            return policy
+    return PolicyDefaults(level, r, default_w)
+
+
+def _default_level(found: _Policies, w: int, node_level: Level) -> Level:
+    if any(policy.keep_versions or policy.writes_need == "strong" for policy in found.writes):
+        return Level.STRONG
+    if any(w > 1 or not policy.consistency for policy in found.changes):
+        return Level.STRONG
+    levels = (Level(str(policy.consistency or node_level)) for policy in found.reads | found.writes)
+    return max(levels, key=_WEAKEST_FIRST.index)
+
+
+def _count(setting: SettingValue, n: int) -> int:
+    """Convert a policy's `r` or `w` to a number of replicas. The policy may come from a cluster with more of them."""
+    return {"one": 1, "quorum": majority(n), "all": n}[setting] if isinstance(setting, str) else min(setting or 1, n)
+
+
+def _refusal(prefix: bytes, policy: Policy, params: QueryParams, is_change: bool, n: int) -> BadRequest:
+    """Return the error for a write that is too weak. The caller may write keys with `prefix`, so it is no secret."""
+    name, needed = prefix.decode(), replicas_required(policy, n)
+    rule = f"the policy of the prefix {name!r} has writes_need={policy.writes_need}"
+    is_weak = "consistency" in params.named and params.level is not Level.STRONG
+    if is_weak and (is_change or policy.writes_need == "strong"):
+        kind = "increment or append is stored on only one node at first" if is_change else "write does not meet that"
+        return NeedsStrong(
+            f"Strong consistency required: {rule}, and a weak or eventual {kind}. Nothing was written. "
+            "Retry at the strong level.",
+            policy=name,
+        )
+    return BadRequest(
+        f"Quorum too small: {rule}, so a write needs {needed} of the {n} replicas, but w is {params.writes_needed}. "
+        f"Nothing was written. Leave out w, or use w={'all' if policy.writes_need == 'all' else 'quorum'}.",
+        code="quorum-too-small",
+        needed=needed,
+        policy=name,
+    )
