@@ -67,7 +67,8 @@ def test_bound_is_refused_with_a_fence_a_write_or_an_idempotency_key(clients):
 
 
 def test_python_bound_replaces_the_level_of_the_client_and_keeps_a_session(cluster3):
-    with kvstore.connect([cluster3.url("n1")], consistency="weak", namespace="python/") as client:
+    with kvstore.connect([cluster3.url("n1")], consistency="weak") as root:
+        client = root.namespace("python/")
         client.put("k", "1", consistency="strong")
         assert client.get("k", max_staleness=timedelta(hours=1)).receipt.level == "bounded"
         session = client.session()

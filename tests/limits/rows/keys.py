@@ -21,6 +21,11 @@ MARKS = "cluster/snapshots/marks.py"
 PAGE_VALUE_BYTES = SCAN_VALUE_BYTES_MAX // 32
 
 
+def bounded_batch(bound_s):
+    body = b'{"operations": [{"op": "get", "key": "absent"}]}'
+    return "POST", f"/v1/batch?max-staleness={bound_s}s", body, {"Content-Type": "application/json"}
+
+
 def put(query="", headers=None):
     return "PUT", f"/v1/kv/{unique()}?{query}".rstrip("?"), b"value", headers or {}
 
@@ -138,6 +143,7 @@ ROWS = [
         is_minimum=True,
         extended=True,
     ),
+    limit_row(f"{API}:STALENESS_S_MAX", one_request(bounded_batch), "Invalid max-staleness"),
     limit_row(f"{API}:TTL_S_MAX", one_request(lambda n: put(f"ttl={n}s")), "Invalid ttl"),
     limit_row(f"{API}:LIST_LIMIT_MAX", page_of_keys, "Invalid limit", extended=True),
     limit_row(
