@@ -95,6 +95,20 @@ def test_command_line_bound_replaces_the_level_of_the_environment(cluster3, clie
 
 
 @pytest.mark.extended
+def test_node_with_no_replica_serves_a_batch_without_its_peers(tmp_path):
+    with ClusterHarness(tmp_path, 4) as cluster, clients_for(cluster) as clients:
+        n1 = clients["n1"]
+        key = next(key for key in map(str, range(100)) if "n1" not in n1.replicas(key))
+        until_ok(lambda: n1.put(key, b"v" * 100_000))
+        until_ok(lambda: n1.call("GET", f"/v1/kv/{key}?max-staleness=2s"))
+        for name in cluster.others("n1"):
+            cluster.pause(name)
+        response = n1.call("POST", "/v1/batch?max-staleness=2s&timeout=60s", gets(key), JSON)
+        assert len(response.json()["results"][0]["value"]) == 100_000
+        cluster.kill(*cluster.others("n1"))
+
+
+@pytest.mark.extended
 def test_lone_node_serves_an_offline_token_from_memory(tmp_path):
     (tmp_path / "root").write_text(ROOT_TOKEN)
     with (

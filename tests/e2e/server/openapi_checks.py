@@ -13,7 +13,8 @@ from schemathesis.core.failures import AcceptedNegativeData, ServerError
 
 from kvstore.api.bodies.operation_json import TxnComparison, TxnOperation
 from kvstore.api.bodies.shared_calls import may_share
-from kvstore.api.limits import VALUE_BYTES_MAX
+from kvstore.api.limits import STALENESS_S_MAX, VALUE_BYTES_MAX
+from kvstore.api.parsers.durations import parse_duration
 
 ALWAYS_ALLOWED_STATUSES = {401, 403, 404, 409, 429}
 """The client errors that schemathesis itself allows for a valid request."""
@@ -118,6 +119,11 @@ def _has_conflicting_parameters(case: Any, rejected: str | None) -> bool:
     match case.path, rejected:
         case _, "Idempotency-Key":
             return "idempotency" in query and "Idempotency-Key" not in headers
+        case _, "max-staleness":
+            operations = case.body["operations"] if case.path == "/v1/batch" else []
+            others = {*query, *headers} & {"consistency", "r", "w", "idempotency", "Idempotency-Key", "KV-Fence"}
+            is_too_long = parse_duration(query["max-staleness"]) > STALENESS_S_MAX
+            return bool(others) or is_too_long or any(operation["op"] != "get" for operation in operations)
         case _, "idempotency":
             return query.get("idempotency") in ("auto", "logged") and query.get("consistency") in ("weak", "eventual")
         case "/v1/txn", _:  # The fields that an operation or a comparison needs and allows depend on its kind.

@@ -127,10 +127,9 @@ def parse_operation(
     if operation.op == "get":
         reject_fields(operation, (*_PUT_ONLY_FIELDS, "if_match", "create"))
         fence = parse_fence_field(operation, level)
-        if (bound_s := params.max_staleness_s) is None:
-            return ReadRequest(key, level, params.reads_needed, params.timeout_s, fence)
-        validation.reject_with_bound(fence=fence)
-        return ReadRequest(key, level, params.reads_needed, params.timeout_s, max_staleness_s=bound_s)
+        if (bound_s := params.max_staleness_s) is not None:
+            validation.reject_with_bound(fence=fence)
+        return ReadRequest(key, level, params.reads_needed, params.timeout_s, fence, max_staleness_s=bound_s)
     if operation.op == "delete":
         reject_fields(operation, _PUT_ONLY_FIELDS)
         value = None

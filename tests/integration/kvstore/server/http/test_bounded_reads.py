@@ -1,0 +1,22 @@
+"""Tests how `max-staleness` combines with policies and with a rolling upgrade."""
+
+from __future__ import annotations
+
+from tests.integration.kvstore.server.http.in_process_node import HttpNode
+
+GET = {"operations": [{"op": "get", "key": "p/k"}]}
+
+
+async def test_bound_comes_before_the_default_of_a_prefix(node: HttpNode) -> None:
+    assert (await node.request("PUT", "/v1/policies?prefix=p/", json={"consistency": "eventual"})).status == 200
+    for response in (
+        await node.request("GET", "/v1/kv/p/k?max-staleness=1s"),
+        await node.request("POST", "/v1/batch?max-staleness=1s", json=GET),
+    ):
+        assert "consistency=bounded" in response.headers["KV-Receipt"]
+
+
+async def test_bound_is_refused_while_a_member_runs_the_previous_release(node: HttpNode) -> None:
+    node.view.gate.is_open = False
+    assert (await node.request("GET", "/v1/kv/p/k?max-staleness=1s")).json["code"] == "not-yet-supported"
+    assert (await node.request("POST", "/v1/batch?max-staleness=1s", json=GET)).json["code"] == "not-yet-supported"
