@@ -18,7 +18,7 @@ from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages.bounded_reads import ForgetReads
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.locks import LockPeerRequest
-from kvstore.cluster.protocol.messages.outbox import InspectOutbox
+from kvstore.cluster.protocol.messages.outbox import FindChanges, InspectOutbox
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, ReadQuotaUsage
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.rebalancing import (
@@ -121,6 +121,7 @@ class RequestDispatcher:
             (Relay, relays.handle),
             (LockPeerRequest, self._handle_lock_request),
             (InspectOutbox, self._in_task(node.outbox.handle, "summarise the outbox")),
+            (FindChanges, _inline(node.outbox.progress.find_here)),
             (IsTxnRunning, _inline(node.transactions.abandoned.handle)),
             (ReadChangeLog | ListExpiringKeys, self._in_task(node.watches.handle, "serve a peer's watch request")),
             (ReadWatchProgress, _inline(node.watches.handle_progress_request)),

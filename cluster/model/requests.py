@@ -158,6 +158,8 @@ class ListRequest(msgspec.Struct, frozen=True, gc=False):
     """The snapshot to read the page from. The outcome is ReplicasUnavailable if the snapshot cannot decide a key."""
     replicates: bool = False
     """True if `needed` replicas must hold the record of every key that the page covers, including the tombstones."""
+    at_least: tuple[tuple[bytes, int], ...] = ()
+    """Keys in ascending order, each with the oldest version that a weak or eventual page may reflect."""
 
 
 class ReadOk(msgspec.Struct, frozen=True, array_like=True, gc=False):

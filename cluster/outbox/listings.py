@@ -1,10 +1,12 @@
 """Makes the listings and counts of clients follow the weak increments and appends that this node has taken.
 
 A key in the outbox gets a read of its own. A weak read returns its estimate, and a strong one waits for its delivery.
+A key with a minimum version gets such a read too, because the replica that is listed may lack it.
 """
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Iterator, Sequence
 from functools import partial
 
@@ -16,6 +18,7 @@ from kvstore.cluster.coordination.reading.replicating_read import ReadFunction
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ListOutcome, ListRequest, ReadOutcome, ReadRequest, ReplicasUnavailable
 from kvstore.cluster.outbox.service import Outbox
+from kvstore.storage.ballot import NONE
 from kvstore.storage.ranges import KeyRange
 
 
@@ -29,6 +32,10 @@ class OutboxListings:
 
     async def page(self, request: ListRequest) -> ListOutcome:
         """Return one page of keys or their number. A snapshot must have been taken after wait_for_ranges()."""
+        if request.at_least:
+            versions = dict(request.at_least)
+            overlay = Overlay(partial(self._estimated_keys_and, versions), partial(self._read_at_least, versions))
+            return await self._lister.page(request, overlay)
         if request.snapshot is not None or not self._store.by_key:
             return await self._lister.page(request)
         if request.level is not Level.STRONG:
@@ -50,6 +57,15 @@ class OutboxListings:
 
     def _estimated_keys(self, keys: KeyRange) -> Iterator[tuple[bytes, int]]:
         return ((key, outbox.value_bytes) for key, outbox in self._store.in_range(keys))
+
+    def _estimated_keys_and(self, versions: dict[bytes, int], keys: KeyRange) -> Iterator[tuple[bytes, int]]:
+        others = [(key, 0) for key in versions if key in keys and key not in self._store.by_key]
+        yield from heapq.merge(
+            self._estimated_keys(keys), others[::-1] if keys.reverse else others, reverse=keys.reverse
+        )
+
+    async def _read_at_least(self, versions: dict[bytes, int], request: ReadRequest) -> ReadOutcome:
+        return await self._read(replace(request, at_least=versions.get(request.key, NONE)))
 
     def _waiting_keys(self, up_to: int, keys: KeyRange) -> Iterator[tuple[bytes, int]]:
         return ((key, outbox.value_bytes) for key, outbox in self._store.in_range(keys) if outbox.waits_up_to(up_to))

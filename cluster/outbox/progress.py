@@ -18,7 +18,8 @@ from kvstore.cluster.model.intents import intent_of, visible_record
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.requests import ReadOk, ReadRequest, ReplicasUnavailable
 from kvstore.cluster.outbox.store import OutboxStore
-from kvstore.cluster.protocol.messages.replication import ReadRecord, RecordReply
+from kvstore.cluster.protocol.messages.outbox import ChangesFound, FindChanges
+from kvstore.cluster.protocol.messages.replication import ReadRecord, RecordReply, Respond
 from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
 from kvstore.storage.keyspace import key_in_partition
 from kvstore.storage.record import Record
@@ -70,6 +71,24 @@ class DeliveryProgress:
                     return ReplicasUnavailable(services.topology().majority, 0, (), UNDELIVERED)
                 await asyncio.sleep(min(POLL_S, max(left_s, 0.001)))
         return timeout_s - (self._now_s() - began_s)
+
+    def find_here(self, request: FindChanges, respond: Respond, token: int) -> None:
+        changes = (change for waiting in self._store.by_partition.values() for change in waiting.values())
+        keys = {change.version: change.key for change in changes if change.version in request.versions}
+        respond(token, ChangesFound(keys))
+
+    async def find(self, versions: frozenset[int], timeout_s: float) -> dict[int, bytes] | ReplicasUnavailable:
+        """Return the keys of those changes that are still waiting, by provisional version. The gate must be open."""
+        topology = self._services.topology()
+        node_ids = sorted({*map(node_id_of, versions)} & topology.by_node_id.keys())
+        replies = await self._services.broadcast(node_ids, FindChanges(versions), timeout_s)
+        keys: dict[int, bytes] = {}
+        for node_id in node_ids:
+            if not isinstance(reply := replies.get(node_id), ChangesFound):
+                reason = f"{topology.name_of(node_id)} may still have a weak increment or append of this session"
+                return ReplicasUnavailable(topology.majority, 0, (), reason)
+            keys |= reply.keys
+        return keys
 
     async def wait(self, key: bytes, version: int, timeout_s: float) -> int | ReplicasUnavailable:
         """Wait until a change has been applied or dropped, and return a version that the key has had since.

@@ -84,7 +84,9 @@ class LocalStore(ABC):
         """Run independent operations, and return the result or the error of each, in order."""
         level = self._consistency_level(options)
         items = local_ops.validate_batch(operations, level)
-        return await self._run_batch(operations, items, level, options)
+        results = await self._run_batch(operations, items, level, options)
+        record_in_session(options, results)
+        return results
 
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float | None

@@ -197,7 +197,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             consistency: The default consistency level of the session's calls. The default is the client's level.
 
         Returns:
-            The session, which has the client's methods for single keys and `txn()`.
+            The session, which has the client's methods for single keys, transactions, batches, listings and counts.
 
         Raises:
             BadRequest: `header` is not a valid session.

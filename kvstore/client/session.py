@@ -5,16 +5,19 @@ from __future__ import annotations
 from kvstore.api.headers.sessions import NEW, SessionVersions
 from kvstore.backends.arguments import optional, to_text
 from kvstore.backends.store import StoreOpener
+from kvstore.client.methods.batches import AsyncBatches
 from kvstore.client.methods.keys import AsyncKeys
+from kvstore.client.methods.prefixes import AsyncListings
 from kvstore.errors import BadRequest
 from kvstore.values import Consistency
 
 
-class AsyncSession(AsyncKeys):
+class AsyncSession(AsyncKeys, AsyncBatches, AsyncListings):
     """A view of a client that guarantees read-your-writes and monotonic reads at any consistency level.
 
     A read through the session never returns an older version of a key than the session has already written or read.
     After a weak `incr()` or `append()`, every read or write of the key comes after that change.
+    Listings and counts show the session's writes, but do not add the keys that they find to the session.
     Create a session with the client's `session()` method. It works until the client is closed.
     """
 

@@ -28,15 +28,15 @@ from tests.specification.rules.rate_limits import RateLimitRules
 from tests.specification.rules.registrations import RegistrationRules
 from tests.specification.rules.retries import RetryRules
 from tests.specification.rules.rollbacks import RollbackRules
+from tests.specification.rules.session_ranges import SessionRangeRules
 from tests.specification.rules.staleness import StalenessRules
 from tests.specification.rules.token_renewals import TokenRenewalRules
 from tests.specification.rules.tokens import TokenRules
 from tests.specification.rules.transfers import TransferRules
 from tests.specification.rules.watches import WatchRules
-from tests.specification.rules.weak_changes import WeakChangeRules
 
 AREAS = {
-    "keys": (RetryRules, WeakChangeRules, ListingRules, LimitRules, RestartRules),
+    "keys": (RetryRules, SessionRangeRules, ListingRules, LimitRules, RestartRules),
     "history": (RollbackRules, RegistrationRules, RestartRules),
     "locks": (LockRules, RegistrationRules, RestartRules),
     "forgetting": (ForgettingRules, RestartRules),
@@ -58,7 +58,7 @@ AREAS = {
     "quorums": (QuorumRules,),
     "staleness": (StalenessRules, RestartRules),
     "everything": (
-        *(RollbackRules, RetryRules, WeakChangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
+        *(RollbackRules, RetryRules, SessionRangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
         *(TransferRules, BackupRules, RestartRules),
     ),
 }

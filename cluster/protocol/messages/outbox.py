@@ -1,4 +1,4 @@
-"""The message with which a node finds out which outbox markers the members still need."""
+"""The messages with which a node asks the members about their outboxes."""
 
 from __future__ import annotations
 
@@ -7,6 +7,17 @@ import msgspec
 
 class InspectOutbox(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=102):
     """Asks a member for an OutboxSummary that will stay true after a crash."""
+
+
+class FindChanges(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=280):
+    """Asks a member which of the changes with these provisional versions are still in its outbox."""
+
+    versions: frozenset[int]
+
+
+class ChangesFound(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=280):
+    keys: dict[int, bytes]
+    """The key of each waiting change, by provisional version."""
 
 
 class OutboxSummary(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=102):

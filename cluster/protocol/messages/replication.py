@@ -23,7 +23,7 @@ from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUna
 from kvstore.cluster.protocol.messages.bounded_reads import ForgetReads, ReadsForgotten
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages.locks import LockPeerReply, LockPeerRequest, LockStepReply
-from kvstore.cluster.protocol.messages.outbox import InspectOutbox, OutboxSummary
+from kvstore.cluster.protocol.messages.outbox import ChangesFound, FindChanges, InspectOutbox, OutboxSummary
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted, QuotaUsage, ReadQuotaUsage
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.rebalancing import RebalancingReply, RebalancingRequest
@@ -385,6 +385,7 @@ PeerRequest = (
     | IsTxnRunning
     | StatsRequest
     | InspectOutbox
+    | FindChanges
     | ReadRowSizes
     | AdoptPolicies
     | ReadQuotaUsage
@@ -421,6 +422,7 @@ PeerReply = (
     | TxnRunningReply
     | StatsReply
     | OutboxSummary
+    | ChangesFound
     | RowSizesReply
     | PoliciesAdopted
     | QuotaUsage

@@ -7,14 +7,21 @@ recorded version. The guarantee therefore holds for any number of keys, and only
 A weak increment or append gets its version only when it is delivered. The session notes it in a second entry of the
 key, which has twice its provisional version, plus one once the delivery is known. Like a version, that number only
 rises, so copies of a session still merge entry by entry.
+
+A listing must know which keys to look for, so the encoded session also has as many key names as fit, newest first. They
+are compressed, and split over leading entries that repeat the digest of the first real entry. Of equal digests the last
+one counts, so the previous release reads the same versions and drops the names.
 """
 
 from __future__ import annotations
 
 import struct
+import zlib
 from base64 import b64decode, urlsafe_b64encode
+from collections.abc import Iterable
 from hashlib import blake2b
 
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import VersionLost
 from kvstore.storage.ballot import NONE, version_text
 
@@ -28,6 +35,7 @@ That many keys take about 2,400 characters, which fits the 4,096 of a cookie or 
 """
 _ENTRY = struct.Struct(">6sQ")
 """One entry of an encoded read-your-writes session: a 48-bit digest of a key, and the newest version seen of it."""
+_NAME_CHUNK_BYTES = 8
 _FORMAT_PREFIX = "v1."
 _CHANGE_SUFFIX = b"\0change"
 """Names the second entry of a key. No key contains NUL."""
@@ -44,8 +52,12 @@ class SessionVersions:
         encoded = "" if text == NEW else text.removeprefix(_FORMAT_PREFIX)
         try:
             packed = b64decode(encoded + "=" * (-len(encoded) % 4), b"-_", validate=True)
-            self._by_digest: dict[bytes, int] = dict(_ENTRY.iter_unpack(packed))
-        except (ValueError, struct.error):
+            entries = list(_ENTRY.iter_unpack(packed))
+            self._by_digest: dict[bytes, int] = dict(entries)
+            self._names: set[bytes] = set()
+            for key in _unpack_names(entries[: len(entries) - len(self._by_digest)]):
+                self._note_name(key)
+        except (ValueError, struct.error, zlib.error):
             raise ValueError(
                 f"it is not a valid session token; send the {HEADER} header of the last response, "
                 f"or `{NEW}` to start a session"
@@ -53,8 +65,34 @@ class SessionVersions:
 
     def __str__(self) -> str:
         """Encode the session for the KV-Session header. Any thread may call this method."""
-        packed = b"".join(_ENTRY.pack(digest, version) for digest, version in self._by_digest.copy().items())
+        entries = list(self._by_digest.copy().items())
+        newest_first = sorted(self.named_keys(), key=lambda key: -max(self.version_of(key), self.waiting_change(key)))
+        chunks = _pack_names(newest_first, KEYS_MAX - len(entries))
+        packed = b"".join(_ENTRY.pack(*entry) for entry in [(entries[0][0], chunk) for chunk in chunks] + entries)
         return _FORMAT_PREFIX + urlsafe_b64encode(packed).decode().rstrip("=")
+
+    @property
+    def is_full(self) -> bool:
+        """True if the session may have used keys that it does not track. It has used those at the strong level."""
+        return len(self._by_digest) >= KEYS_MAX
+
+    def named_keys(self) -> list[bytes]:
+        """Return the keys of which the session knows both a version and the name, in order."""
+        return sorted(self._names.copy())
+
+    def version_of(self, key: bytes) -> int:
+        """Return the newest version that the session has seen of a key, or NONE."""
+        return self._by_digest.get(_key_digest(key), NONE)
+
+    def unnamed(self, version_max: int) -> tuple[list[int], list[int]]:
+        """Return the versions of the keys without a name, and the provisional versions of their waiting changes.
+
+        `version_max` lies between the real versions and the doubled ones, and so tells the two kinds of entries apart.
+        """
+        named = {_key_digest(key + suffix) for key in self._names for suffix in (b"", _CHANGE_SUFFIX)}
+        numbers = [number for digest, number in self._by_digest.items() if number and digest not in named]
+        changes = [number // 2 for number in numbers if number > version_max and number % 2 == 0]
+        return [number for number in numbers if number <= version_max], changes
 
     def reserve(self, key: bytes) -> int | None:
         """Start tracking a key in the session before a weak or eventual request. Return the oldest acceptable version.
@@ -68,10 +106,16 @@ class SessionVersions:
     def record(self, key: bytes, version: int) -> None:
         """Record that the session has written or read a version of a key. The version may be that of a deletion."""
         self._record_digest(_key_digest(key), version)
+        if version:
+            self._note_name(key.removesuffix(_CHANGE_SUFFIX))
 
     def reserve_change(self, key: bytes) -> bool:
         """Make room for a weak increment or append of a key. Return False if the session is full."""
         return self.reserve(key) is not None and self.reserve(key + _CHANGE_SUFFIX) is not None
+
+    def reserve_all(self, uses: Iterable[tuple[bytes, bool]]) -> bool:
+        """Make room for keys, each with True if it gets a weak change. Return False if the session is too full."""
+        return all(self.reserve_change(key) if is_change else self.reserve(key) is not None for key, is_change in uses)
 
     def record_change(self, key: bytes, version: int, *, is_delivered: bool = False) -> None:
         """Record the provisional version of a weak increment or append that the session has made or seen."""
@@ -93,6 +137,12 @@ class SessionVersions:
         """Add the versions from another copy of this session, such as the copy in a response."""
         for digest, version in other._by_digest.items():
             self._record_digest(digest, version)
+        for key in other._names:
+            self._note_name(key)
+
+    def _note_name(self, key: bytes) -> None:
+        if _key_digest(key) in self._by_digest or _key_digest(key + _CHANGE_SUFFIX) in self._by_digest:
+            self._names.add(key)
 
     def _record_digest(self, digest: bytes, version: int) -> None:
         known = self._by_digest
@@ -113,6 +163,26 @@ def version_lost_error(version: int) -> VersionLost:
         f"(`{HEADER}: {NEW}`), or read without at-least.",
         lost_version=text,
     )
+
+
+def _pack_names(keys: list[bytes], chunks_max: int) -> list[int]:
+    """Compress as many of the first keys as fit into `chunks_max` numbers."""
+    bytes_max = chunks_max * _NAME_CHUNK_BYTES
+    while keys and bytes_max > 0:
+        data = zlib.compress(b"\0".join(sorted(keys)), wbits=-zlib.MAX_WBITS)
+        if len(data) <= bytes_max:
+            return [chunk for (chunk,) in struct.iter_unpack(">Q", data + bytes(-len(data) % _NAME_CHUNK_BYTES))]
+        keys = keys[: len(keys) * bytes_max // len(data)]
+    return []
+
+
+def _unpack_names(entries: list[tuple[bytes, int]]) -> list[bytes]:
+    """Return the key names in the leading entries of a session. Raises ValueError or zlib.error."""
+    if not entries:
+        return []
+    data = b"".join(chunk.to_bytes(_NAME_CHUNK_BYTES) for _, chunk in entries)
+    text = zlib.decompressobj(-zlib.MAX_WBITS).decompress(data, KEYS_MAX * (KEY_BYTES_MAX + 1)).decode()
+    return [key for key in text.encode().split(b"\0", KEYS_MAX)[:KEYS_MAX] if 0 < len(key) <= KEY_BYTES_MAX]
 
 
 def _key_digest(key: bytes) -> bytes:

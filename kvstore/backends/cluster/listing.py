@@ -12,7 +12,7 @@ from kvstore.api.bodies.list_pages import LARGE_PAGES, PACKED_PAGE_TYPE, PackedP
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.parsers.durations import seconds_until
 from kvstore.api.paths import COUNT, LISTING
-from kvstore.backends.cluster.encoding import responses
+from kvstore.backends.cluster.encoding import responses, sessions
 from kvstore.backends.cluster.encoding.requests import query_of
 from kvstore.backends.cluster.encoding.responses import Result
 from kvstore.backends.cluster.nodes import Nodes, Request
@@ -62,6 +62,8 @@ class HttpPageReader:
         if (snapshot := self._options.snapshot) is not None:
             query = {**request.query, "snapshot": snapshot.id or "true"}
             request = replace(request, query=query)
+        if (session := self._options.session) is not None:
+            request, decode = sessions.with_state(session, request), sessions.merging(session, decode)
 
         def decode_and_note_id(response: NodeResponse) -> Result:
             result, (next_after, snapshot_id) = decode(response)

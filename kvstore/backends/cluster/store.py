@@ -323,7 +323,12 @@ class HttpStore:
             request = replace(request, has_weak_append=True)
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with
         # up to 16 MiB of values.
-        decoder = partial(responses.batch_results_of, operations)
+        decoder: ResponseDecoder[BatchResults] = partial(responses.batch_results_of, operations)
+        if (session := options.session) is not None:  # Concurrent calls must not take the room that the batch needs.
+            session.reserve_all(
+                (each.key.encode(), request.is_weak and isinstance(each, _CHANGES)) for each in operations
+            )
+            request, decoder = sessions.with_state(session, request), sessions.merging(session, decoder)
         try:
             return await self._send_non_atomic(request, options, decoder, generate_key=not any(reads))
         except OutcomeUnknown as error:

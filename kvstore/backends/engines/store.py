@@ -214,6 +214,7 @@ class EngineStore(LocalStore):
                     checked[index] = error
         if key is not None:  # This comes before any commit, because the key may belong to a different request.
             checked = await self._items_of_first_call(copy(call), key, operations, checked)
+        level = level if options.session is None else Level.STRONG
         return await EngineBatch(call, self._leases, checked, level, key, self._idempotent).run()
 
     async def _items_of_first_call(
@@ -260,6 +261,7 @@ class EngineStore(LocalStore):
     async def _scanner(self, cursor: ListCursor, options: CallOptions) -> PageScanner:
         call = self._call(options.timeout_s, is_read=True)
         level = self._consistency_level(options)
+        level = level if options.session is None else Level.STRONG
         if (snapshot := options.snapshot) is None:
             return PageScanner(call, level, cursor)
         if not snapshot.id:

@@ -20,8 +20,8 @@ from kvstore.errors import BadRequest
 from kvstore.values import Consistency, Count, Duration, Entry, EntryWithValue
 
 
-class AsyncPrefixes(ClientBase):
-    """The methods of AsyncClient that work through a range of keys page by page."""
+class AsyncListings(ClientBase):
+    """The methods of clients and sessions that read a range of keys page by page."""
 
     def pages(
         self,
@@ -187,6 +187,10 @@ class AsyncPrefixes(ClientBase):
         if snapshot:
             snapshots.require_strong(consistency)
         return await prefixes.count(await self._open_store(), prefix, options, progress, snapshot=snapshot)
+
+
+class AsyncPrefixes(AsyncListings):
+    """Adds the prefix delete, which a session lacks because it cannot record all the deleted keys."""
 
     async def delete_prefix(
         self,

@@ -193,107 +193,12 @@ class SyncKeys(ABC):
         """Run the coroutine of one call, and return its result."""
 
 
-class Session(SyncKeys):
-    """A view of a client that guarantees read-your-writes and monotonic reads at any consistency level.
+class SyncManyKeys(SyncKeys):
+    """Adds the batches, listings and counts that Client and Session share."""
 
-    A read through the session never returns an older version of a key than the session has already written or read.
-    Create a session with the client's `session()` method. It works until the client is closed.
-    """
+    _async: AsyncClient | AsyncSession
 
-    def __init__(self, client: Client, session: AsyncSession) -> None:
-        self._client = client
-        self._async: AsyncSession = session
-
-    @property
-    def header(self) -> str:
-        """The current state of the session as text, for example to store in a cookie.
-
-        To continue the session elsewhere, pass it to `session()` on any client, or send it in the HTTP header
-        `KV-Session`.
-        """
-        return self._async.header
-
-    def _run(self, work: Work[Result]) -> Result:
-        return self._client._run(work)
-
-
-class Client(SyncKeys):
-    """A synchronous client for a cluster, a local file or etcd.
-
-    Create it with `connect()` or `open()`, and close it with `close()`, or use it in a `with` block. Entering a
-    `Client` with `async with` gives an `AsyncClient` instead. Any number of threads can share one client. A client can
-    be created and used before the process forks, and each child process then opens its own connections.
-
-    Each call has one timeout, which covers all retries and failovers to other nodes. A failed call raises a
-    `KvstoreError`, whose class tells whether the data may have changed.
-    """
-
-    def __init__(self, store: Store, *, consistency: Consistency | None = None) -> None:
-        """Wrap a backend. Applications call `connect()` or `open()` instead.
-
-        Args:
-            store: The backend that holds the data.
-            consistency: The default consistency level of each call. None uses the backend's default.
-        """
-        self._async: AsyncClient = AsyncClient(store, consistency=consistency)
-        self._runner = BlockingRunner()
-        can_block = optional_member(store, lambda full: full.close_blocking) is not None
-        self._blocking_store = cast(BlockingStore, store) if can_block else None
-        self._background = BackgroundLoop(partial(_close_on_loop, self._async, self._blocking_store), store.timeout_s)
-        self._is_async = False
-        self._direct = cast(DirectReads, store) if optional_member(store, lambda full: full.read_direct) else None
-        self._finalizer = weakref.finalize(
-            self, _close_dropped_client, self._background, self._runner, self._blocking_store
-        )
-        self._finalizer.atexit = False
-        self._pickled_as = partial(Client, consistency=consistency), (store,)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the client's settings, so that another process gets an equivalent client with its own connections."""
-        return self._pickled_as
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    async def __aenter__(self) -> AsyncClient:
-        if self._background.loop is not None or self._runner.process is this_process() or self._is_async:
-            raise RuntimeError("Cannot use `async with` on a client that is already in use. Create a new client.")
-        self._is_async = True
-        self._finalizer.detach()  # The AsyncClient may outlive this object.
-        return await self._async.__aenter__()
-
-    async def __aexit__(self, *_: object) -> None:
-        await self._async.close()
-
-    @_documented_by(AsyncClient.close)
-    def close(self) -> None:
-        """Close the client's connections and watches. See AsyncClient.close()."""
-        self._runner.close()
-        store = None if self._is_async else self._blocking_store
-        is_closed_on_loop = self._background.close()
-        if store is None or self._background.shutdown.closes_at_shutdown(store.close_blocking):
-            return
-        if not is_closed_on_loop or self._background.loop is None:  # Locks may still be released through the store.
-            store.close_blocking()
-
-    @_documented_by(AsyncClient.namespace)
-    def namespace(self, prefix: str) -> Client:
-        """Create a client whose names all lie under a prefix. See AsyncClient.namespace()."""
-        return _Namespace(self, prefix)
-
-    # -- keys and values -------------------------------------------------------------------------------------------
-
-    @_documented_by(AsyncClient.session)
-    def session(self, header: str | None = None, *, consistency: Consistency | None = None) -> Session:
-        """Create a session that guarantees read-your-writes and monotonic reads. See AsyncClient.session()."""
-        return Session(self, self._async.session(header, consistency=consistency))
-
-    get = _direct_first(SyncKeys.get)
     count = _blocking(AsyncClient.count)
-    delete_prefix = _blocking(AsyncClient.delete_prefix)
 
     if TYPE_CHECKING:  # A wrapper keeps only the first overload of a method.
 
@@ -388,6 +293,109 @@ class Client(SyncKeys):
         )
         while not pager.is_over:
             yield from self._run(pager.next_page)
+
+
+class Session(SyncManyKeys):
+    """A view of a client that guarantees read-your-writes and monotonic reads at any consistency level.
+
+    A read through the session never returns an older version of a key than the session has already written or read.
+    Listings and counts show the session's writes, but do not add the keys that they find to the session.
+    Create a session with the client's `session()` method. It works until the client is closed.
+    """
+
+    def __init__(self, client: Client, session: AsyncSession) -> None:
+        self._client = client
+        self._async: AsyncSession = session
+
+    @property
+    def header(self) -> str:
+        """The current state of the session as text, for example to store in a cookie.
+
+        To continue the session elsewhere, pass it to `session()` on any client, or send it in the HTTP header
+        `KV-Session`.
+        """
+        return self._async.header
+
+    def _run(self, work: Work[Result]) -> Result:
+        return self._client._run(work)
+
+
+class Client(SyncManyKeys):
+    """A synchronous client for a cluster, a local file or etcd.
+
+    Create it with `connect()` or `open()`, and close it with `close()`, or use it in a `with` block. Entering a
+    `Client` with `async with` gives an `AsyncClient` instead. Any number of threads can share one client. A client can
+    be created and used before the process forks, and each child process then opens its own connections.
+
+    Each call has one timeout, which covers all retries and failovers to other nodes. A failed call raises a
+    `KvstoreError`, whose class tells whether the data may have changed.
+    """
+
+    def __init__(self, store: Store, *, consistency: Consistency | None = None) -> None:
+        """Wrap a backend. Applications call `connect()` or `open()` instead.
+
+        Args:
+            store: The backend that holds the data.
+            consistency: The default consistency level of each call. None uses the backend's default.
+        """
+        self._async: AsyncClient = AsyncClient(store, consistency=consistency)
+        self._runner = BlockingRunner()
+        can_block = optional_member(store, lambda full: full.close_blocking) is not None
+        self._blocking_store = cast(BlockingStore, store) if can_block else None
+        self._background = BackgroundLoop(partial(_close_on_loop, self._async, self._blocking_store), store.timeout_s)
+        self._is_async = False
+        self._direct = cast(DirectReads, store) if optional_member(store, lambda full: full.read_direct) else None
+        self._finalizer = weakref.finalize(
+            self, _close_dropped_client, self._background, self._runner, self._blocking_store
+        )
+        self._finalizer.atexit = False
+        self._pickled_as = partial(Client, consistency=consistency), (store,)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the client's settings, so that another process gets an equivalent client with its own connections."""
+        return self._pickled_as
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> AsyncClient:
+        if self._background.loop is not None or self._runner.process is this_process() or self._is_async:
+            raise RuntimeError("Cannot use `async with` on a client that is already in use. Create a new client.")
+        self._is_async = True
+        self._finalizer.detach()  # The AsyncClient may outlive this object.
+        return await self._async.__aenter__()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._async.close()
+
+    @_documented_by(AsyncClient.close)
+    def close(self) -> None:
+        """Close the client's connections and watches. See AsyncClient.close()."""
+        self._runner.close()
+        store = None if self._is_async else self._blocking_store
+        is_closed_on_loop = self._background.close()
+        if store is None or self._background.shutdown.closes_at_shutdown(store.close_blocking):
+            return
+        if not is_closed_on_loop or self._background.loop is None:  # Locks may still be released through the store.
+            store.close_blocking()
+
+    @_documented_by(AsyncClient.namespace)
+    def namespace(self, prefix: str) -> Client:
+        """Create a client whose names all lie under a prefix. See AsyncClient.namespace()."""
+        return _Namespace(self, prefix)
+
+    # -- keys and values -------------------------------------------------------------------------------------------
+
+    @_documented_by(AsyncClient.session)
+    def session(self, header: str | None = None, *, consistency: Consistency | None = None) -> Session:
+        """Create a session that guarantees read-your-writes and monotonic reads. See AsyncClient.session()."""
+        return Session(self, self._async.session(header, consistency=consistency))
+
+    get = _direct_first(SyncKeys.get)
+    delete_prefix = _blocking(AsyncClient.delete_prefix)
 
     @overload
     def watch(

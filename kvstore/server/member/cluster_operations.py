@@ -63,6 +63,9 @@ class _NotServing:
     async def wait(self, key: bytes, version: int, timeout_s: float) -> ReplicasUnavailable:
         return self.unavailable(1)
 
+    async def find(self, versions: frozenset[int], timeout_s: float) -> ReplicasUnavailable:
+        return self.unavailable(1)
+
     def is_waiting_here(self, key: bytes, version: int) -> bool:
         return False
 

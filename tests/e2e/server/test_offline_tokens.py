@@ -140,6 +140,11 @@ def test_offline_token_is_rejected_for_requests_that_need_a_majority(
     assert is_unverified(node.call(method, path, body, headers))
 
 
+def test_refusal_of_a_weak_write_names_its_idempotency_key_as_the_cause(node: IsolatedNode) -> None:
+    response = node.call("PUT", "/v1/kv/app/a?consistency=weak", b"1", {"Idempotency-Key": "once"})
+    assert "Idempotency-Key needs a majority" in response.json()["detail"]
+
+
 def test_automatic_idempotency_key_gets_the_error_after_which_a_client_retries_without_it(node: IsolatedNode) -> None:
     response = node.call("PUT", "/v1/kv/app/a?idempotency=auto", b"1", {"Idempotency-Key": "generated"})
     assert (response.status, response.json()["parameter"]) == (400, "idempotency")

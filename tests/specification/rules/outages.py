@@ -179,7 +179,11 @@ class SiteRules(WriteRules):
             return
         moved = self.succeed(self._site_client().session, session.header, consistency="weak")
         self.settle()
-        found = self.call(moved.get, key, timeout=TIMEOUT_S)
+        if self.dice.chance(0.5):
+            found = self.call(moved.get, key, timeout=TIMEOUT_S)
+        else:
+            found = self.call(moved.list, key, limit=1, timeout=TIMEOUT_S)
+            found = found if isinstance(found, Exception) else next((each for each in found if each.key == key), None)
         if not isinstance(found, Exception):
             version = getattr(self.site.replica.state.values.get(key), "version", None)
             is_deleted = found is None and self.site.replica.written_at.get(key, 0) > self.model.written_at[key]

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from kvstore.api.headers.sessions import HEADER, SessionVersions
 from kvstore.api.paths import KEYS
+from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.store import CallOptions
@@ -31,9 +32,23 @@ def with_session(session: SessionVersions, request: Request, keys: Sequence[str]
     if request.change_id is not None:
         session.reserve_change(keys[0].encode())
     if not request.path.startswith(KEYS) or versions[0] is None or session.waiting_change(keys[0].encode()):
-        return replace(request, headers={**request.headers, HEADER: str(session)})
+        return with_state(session, request)
     at_least = max(version_text(versions[0]), request.query.get("at-least", ""))
     return replace(request, query={**request.query, "at-least": at_least})
+
+
+def with_state(session: SessionVersions, request: Request) -> Request:
+    return replace(request, headers={**request.headers, HEADER: str(session)})
+
+
+def merging(session: SessionVersions, decoder: ResponseDecoder[Result]) -> ResponseDecoder[Result]:
+    """Return a decoder that first adds the state in the response to the session."""
+
+    def merge_and_decode(response: NodeResponse) -> Result:
+        session.merge(SessionVersions(response.headers[HEADER]))
+        return decoder(response)
+
+    return merge_and_decode
 
 
 def following_change(options: CallOptions, key: str) -> CallOptions:

@@ -53,6 +53,10 @@ TOKENS_UNCONFIRMED = "this node cannot verify tokens, because too few of the nod
 CREATE_OFFLINE = "A token that is created with `--offline` keeps working for weak and eventual requests."
 OFFLINE_TIME_OVER = "The `--offline` time of this token has passed since the node last read the tokens."
 OFFLINE_IS_WEAK_ONLY = "Until then, this `--offline` token works here only for weak and eventual requests."
+KEY_NEEDS_MAJORITY = (
+    "A write with an Idempotency-Key needs a majority, whatever level it names. "
+    "Send a weak or eventual write without that header."
+)
 
 
 class Scope(Enum):
@@ -277,7 +281,7 @@ class AccessControl:
                 if not self.keyring.is_within_offline_time(caller, now_ms):
                     raise self._cannot_verify(context, OFFLINE_TIME_OVER if caller.offline_ms else CREATE_OFFLINE)
                 if not self._needs_no_majority(context, route):
-                    raise self._cannot_verify(context, OFFLINE_IS_WEAK_ONLY)
+                    raise self._cannot_verify(context, _offline_advice(context))
                 context.is_offline = True
                 now_ms = self.keyring.latest_time_ms(now_ms)
             if caller.expires_ms is not None and caller.expires_ms <= now_ms:
@@ -359,6 +363,12 @@ class AccessControl:
         self.failures[metric_reason] += 1
         detail = f"Authentication failed: {explanation}. Nothing was done. {HOW_TO_AUTHENTICATE}"
         return InvalidToken(detail, _challenge(context), identity_header(context.request, self._view))
+
+
+def _offline_advice(context: AuthContext) -> str:
+    """Explain why an offline token is not enough for a request."""
+    has_key = IDEMPOTENCY_KEY in context.request.headers and context.request.method not in ("GET", "HEAD")
+    return f"{OFFLINE_IS_WEAK_ONLY} {KEY_NEEDS_MAJORITY}" if has_key else OFFLINE_IS_WEAK_ONLY
 
 
 def _challenge(context: AuthContext) -> str:

@@ -41,6 +41,7 @@ from kvstore.server.http.idempotency.keys import (
 from kvstore.server.http.idempotency.replays import Replay, read_record
 from kvstore.server.http.idempotency.replication import FirstAttempt
 from kvstore.server.http.parsing.conditions import IF_ABSENT
+from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import Handler, RequestContext
 from kvstore.server.http.responses.failures import failure_problem
 from kvstore.server.http.responses.problems import Problem
@@ -175,6 +176,8 @@ class _IdempotentRun:
                 context.idempotency.has_record = True
                 response = await self._replicate(context, first)
         is_batch = context.request.raw_path.startswith(BATCH)
+        if is_batch and entry.status == 200:
+            sessions.record_replayed_batch(context, response.body)
         return await erased_values.filter_batch(context, response) if is_batch else response
 
     async def claim(self) -> Response | None:

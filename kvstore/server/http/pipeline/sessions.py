@@ -9,17 +9,33 @@ from __future__ import annotations
 from collections.abc import Iterable
 from time import monotonic
 
+import msgspec
 from msgspec.structs import replace
 
 from kvstore.api.headers.sessions import HEADER, SessionVersions
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import ReadOk
 from kvstore.server.http.parsing.parameters import parse_field
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import failure_problem
+from kvstore.storage.ballot import parse_version
 
 DELIVERY_SHARE = 0.7
 """The fraction of its timeout that a request waits for a weak change of its session. It needs the rest for itself."""
+
+
+class _RecordedResult(msgspec.Struct):
+    status: int
+    key: str = ""
+    version: str | None = None
+    content_type: str | None = None
+    """Only the result of a get has it."""
+    estimate: int = 0
+
+
+class _RecordedBatch(msgspec.Struct):
+    results: list[_RecordedResult] = []
 
 
 def attach(context: RequestContext) -> SessionVersions | None:
@@ -67,6 +83,24 @@ async def follow_changes(
         context.params = replace(context.params, timeout_s=left_s)
 
 
+def record_read(session: SessionVersions, key: bytes, found: ReadOk) -> None:
+    """Record what a read has returned. No replica has the version of an estimate, so note its change instead."""
+    if found.is_estimate:
+        if found.change_version:
+            session.record_change(key, found.change_version)
+    elif found.record is not None:
+        session.record(key, found.record.version)
+
+
+def record_replayed_batch(context: RequestContext, body: bytes) -> None:
+    """Add the writes in the recorded response of a batch to the session of its retry."""
+    if (session := attach(context)) is not None:
+        for result in msgspec.json.decode(body, type=_RecordedBatch).results:
+            if result.version and result.status == 200 and result.content_type is None:
+                record = session.record_change if result.estimate else session.record
+                record(result.key.encode(), parse_version(result.version))
+
+
 def estimate_header(key: bytes, change_version: int) -> str:
     """Return the header line for an estimate that a session of the Python client reads.
 
@@ -80,8 +114,8 @@ def estimate_header(key: bytes, change_version: int) -> str:
 
 
 def reject(context: RequestContext) -> None:
-    """Reject a listing or batch that has a KV-Session header, because they cannot guarantee read-your-writes."""
+    """Reject a prefix delete that has a KV-Session header, because a session cannot record all the deleted keys."""
     if HEADER in context.request.headers:
         raise invalid_parameter(
-            HEADER, "sessions work only for single keys and transactions; remove the header and use consistency=strong"
+            HEADER, "a session cannot delete a prefix; list the keys in the session, and delete them in a batch"
         )

@@ -86,7 +86,9 @@ _ON_RANGES = [
     Call("delete_prefix", DELETE),
 ]
 _BATCHES = [*(Call("batch", each) for each in (GET, PUT, DELETE, INCR, APPEND)), Call("batch", PUT, keys=2)]
-_IN_CLIENTS = [*_IN_SESSIONS, *_JSON, *_ON_RANGES, *_BATCHES, Call("get_many", GET), Call("put_many", PUT, keys=2)]
+_MANY = [Call("get_many", GET), Call("put_many", PUT, keys=2)]
+_IN_CLIENTS = [*_IN_SESSIONS, *_JSON, *_ON_RANGES, *_BATCHES, *_MANY]
+_ON_MANY_KEYS = [Call("list", GET), Call("count", GET), Call("batch", GET), Call("batch", PUT), *_MANY]
 
 CALLS = [
     *_through("Client", *_IN_CLIENTS),
@@ -97,8 +99,10 @@ CALLS = [
         Call("get", GET, "at_least"),
         *(Call("put", PUT, feature) for feature in ("a condition", "history", "an idempotency key")),
     ),
-    *_through("Session", *_IN_SESSIONS, *_JSON),
-    *_through("AsyncSession", *_IN_SESSIONS, *_JSON, Call("get", GET, "a full session")),
+    *_through("Session", *_IN_SESSIONS, *_JSON, *_ON_MANY_KEYS),
+    *_through(
+        "AsyncSession", *_IN_SESSIONS, *_JSON, *_ON_MANY_KEYS, Call("pages", GET), Call("get", GET, "a full session")
+    ),
     *_through(
         "command",
         *_IN_SESSIONS,

@@ -309,10 +309,8 @@ def _read_response(
         receipt += age_field(unix_ms_of(record.version), context.service.wall_ms())
     if found.is_estimate:
         receipt += ESTIMATE
-        if found.change_version and context.session is not None:
-            context.session.record_change(read.key, found.change_version)
-    elif record is not None and context.session is not None:
-        context.session.record(read.key, record.version)
+    if context.session is not None:
+        sessions.record_read(context.session, read.key, found)
     try:  # 404 and 406 take precedence over conditional headers (RFC 9110, section 13.2.1).
         if record is None or record.value is None:
             deleted_header = "" if record is None else f"KV-Deleted: {version_text(record.version)}\r\n"

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.api.headers.sessions import SessionVersions
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.api.rules import validation
 from kvstore.cluster.model.consistency import BOUNDED, Level
@@ -33,7 +34,6 @@ from kvstore.storage.ballot import NONE
 
 async def post_batch(context: RequestContext) -> Response:
     """Run a batch, and respond with one result for each operation, in the order of the request."""
-    sessions.reject(context)
     exempted = exempt_policies(context)
     operations = parse_batch(await context.read_body(BATCH_BODY_BYTES_MAX))
     context.reparse_query()
@@ -44,6 +44,8 @@ async def post_batch(context: RequestContext) -> Response:
     if is_weak_by_default and any(summarize(operation).op in CHANGE_NAMES for operation in operations):
         context.upgrade_to_strong()  # The node's default level never weakens an increment or an append.
     context.count_operations(len(operations))
+    if (session := sessions.attach(context)) is not None:
+        await _follow_session(context, session, operations)
     service = context.service
     params = context.params
     async with service.overload.bulk.step(len(operations), params.timeout_s) as left_s:
@@ -59,6 +61,24 @@ async def post_batch(context: RequestContext) -> Response:
     if params.level is not Level.STRONG:  # Each result has the flags of its own write.
         receipt += flag_fields(flag for flag in DELIVERY_FLAGS if any(flag in result for result in results))
     return json_response({"results": results}, headers=f"KV-Receipt: {receipt}\r\n")
+
+
+async def _follow_session(
+    context: RequestContext, session: SessionVersions, operations: Sequence[ReceivedOperation]
+) -> None:
+    """Make room for a batch's keys in its session, or else make it strong, and wait for the session's weak changes."""
+    require_upgraded_members(context.service.view, "a batch in a session")
+    steps = [(each.op, each.key.encode()) for each in map(summarize, operations) if isinstance(each.key, str)]
+    is_weak = context.params.level is not Level.STRONG
+    has_room = session.reserve_all((key, is_weak and op in CHANGE_NAMES) for op, key in steps)
+    last_puts = {key: index for index, (op, key) in enumerate(steps) if op == "put"}
+    # A weak put would overtake the batch's own change of its key, which waits in the outbox.
+    overtakes = any(op in CHANGE_NAMES and index < last_puts.get(key, 0) for index, (op, key) in enumerate(steps))
+    if overtakes or not has_room:
+        context.upgrade_to_strong()
+        is_weak = False
+    await sessions.follow_changes(context, [key for op, key in steps if op == "put"])
+    await sessions.follow_changes(context, [key for _, key in steps], uses_outbox=is_weak)
 
 
 def _check_bounded(context: RequestContext, operations: Sequence[ReceivedOperation]) -> None:

@@ -23,6 +23,7 @@ from typing import Any
 import structlog
 from msgspec.structs import replace
 
+from kvstore.api.headers.sessions import SessionVersions
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.api.paths import value_fields
 from kvstore.api.rules.size_limits import check_sent
@@ -31,7 +32,15 @@ from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.operations import InvalidValue, OperationFailed, OperationResult
-from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReadOk, ReadRequest, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import (
+    Conflict,
+    NodeOverloaded,
+    ReadOk,
+    ReadRequest,
+    VersionMissing,
+    WriteOk,
+    WriteRequest,
+)
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from kvstore.errors import KvstoreError, Outcome
@@ -50,9 +59,10 @@ from kvstore.server.http.handlers.multi_key.batch_parsing import (
 )
 from kvstore.server.http.handlers.multi_key.listing import expires_in_field
 from kvstore.server.http.parsing.parameters import QueryParams
+from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
-from kvstore.server.http.responses.failures import failure_problem, key_problem
+from kvstore.server.http.responses.failures import failure_problem, key_problem, version_lost_problem
 from kvstore.server.http.responses.problems import (
     Problem,
     ProblemField,
@@ -116,6 +126,7 @@ class BatchRun:
         caller: Caller,
         sizes: Mapping[bytes, int],
         retry_until_s: float = 0.0,
+        session: SessionVersions | None = None,
     ) -> None:
         """Prepare to run a batch.
 
@@ -126,6 +137,7 @@ class BatchRun:
         self._params = params
         self._request_id = request_id
         self._caller = caller
+        self._session = session
         self._exempt_policies: tuple[bytes, ...] = ()
         self._sizes = sizes
         self._retry_until_s = retry_until_s
@@ -297,6 +309,8 @@ class BatchRun:
         left_s = self._params.timeout_s - (self._clock() - self._started_s)
         is_strong = self._params.level is Level.STRONG
         strong_writes: list[IndexedRequest] = []
+        if (session := self._session) is not None:
+            group = [(index, self._after_session(session, request)) for index, request in group]
         for item in group:
             request = item[1]
             if self._response_bytes_left < 0 and self._cannot_be_returned(request):
@@ -312,6 +326,14 @@ class BatchRun:
                 self._start_single(item, left_s)
         if strong_writes:
             self._start_strong_writes(strong_writes, left_s)
+
+    def _after_session(self, session: SessionVersions, request: KeyRequest) -> KeyRequest:
+        """Make a get, put or delete come after the version of its key that the session has seen."""
+        if isinstance(request, BatchChange) or not (version := session.version_of(request.key)):
+            return request
+        if isinstance(request, ReadRequest):
+            return replace(request, at_least=version)
+        return replace(request, above=self._cluster.write_above(version))
 
     def _start_strong_writes(self, group: list[IndexedRequest], left_s: float) -> None:
         on_outcomes = partial(self._on_outcomes, group)
@@ -346,7 +368,10 @@ class BatchRun:
                 self._service.tasks.spawn(work, "run an atomic operation")
             else:
                 params = replace(self._params, timeout_s=left_s)
-                self._cluster.begin_change(weak_change(request.key, request.edit, params), on_outcome)
+                change = weak_change(request.key, request.edit, params)
+                if (session := self._session) is not None:
+                    change = replace(change, above=self._cluster.write_above(session.version_before_change(change.key)))
+                self._cluster.begin_change(change, on_outcome)
         except KvstoreError as error:
             on_outcome(Problem.from_error(error))
         except Exception as error:
@@ -404,6 +429,8 @@ class BatchRun:
             if type(outcome) is NodeOverloaded and self._schedule_retry(group[position]):
                 continue
             results[index] = self._build_result(request, outcome)
+            if self._session is not None:
+                self._record(self._session, request.key, outcome)
             finished += 1
             if not self._fits_at_once:
                 self._bytes_in_flight -= self._cost(request)
@@ -424,6 +451,14 @@ class BatchRun:
 
     # -- results -----------------------------------------------------------------------------------------------------
 
+    def _record(self, session: SessionVersions, key: bytes, outcome: Any) -> None:
+        if isinstance(outcome, ReadOk):
+            sessions.record_read(session, key, outcome)
+        elif isinstance(outcome, OperationResult) and self._params.level is not Level.STRONG:
+            session.record_change(key, outcome.version)
+        elif isinstance(outcome, OperationResult | WriteOk):
+            session.record(key, outcome.version)
+
     def _build_result(self, request: KeyRequest, outcome: Any) -> Result:
         try:
             if type(outcome) is WriteOk:
@@ -434,6 +469,8 @@ class BatchRun:
                 return self._change_result(request, outcome)
             if isinstance(request, ReadRequest) and isinstance(outcome, ReadOk):
                 return self._read_result(request, outcome)
+            if isinstance(request, ReadRequest) and isinstance(outcome, VersionMissing):
+                raise version_lost_problem(self._service.view, request, outcome, has_session=True)
             raise key_problem(self._service.view, request, outcome)
         except Exception as error:
             is_read = isinstance(request, ReadRequest)
@@ -500,4 +537,4 @@ async def prepare_deletes(context: RequestContext, sizes: Mapping[bytes, int]) -
 def _new_run(context: RequestContext, sizes: Mapping[bytes, int], left_s: float) -> BatchRun:
     retry_until_s = context.started_s + RETRY_FRACTION * context.params.timeout_s
     params = replace(context.params, timeout_s=left_s)
-    return BatchRun(context.service, params, context.request_id, context.caller, sizes, retry_until_s)
+    return BatchRun(context.service, params, context.request_id, context.caller, sizes, retry_until_s, context.session)

@@ -26,6 +26,7 @@ from kvstore.cluster.snapshots.marks import INDEX_BYTES_MAX, SAVED_BYTES_MAX
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.cors import cors_headers
 from kvstore.server.http.admission.bulk_pacing import BUSY_PAGE_KEYS
+from kvstore.server.http.handlers.multi_key.session_listing import page_in_session
 from kvstore.server.http.parsing.media_types import asks_for, has_accept_parameter
 from kvstore.server.http.parsing.parameters import LIST_LIMIT
 from kvstore.server.http.pipeline import sessions
@@ -50,6 +51,7 @@ async def list_keys(context: RequestContext) -> Response:
     params = context.params
     is_packed = asks_for(context.request.headers, PACKED_PAGE_TYPE)
     page = await _paced_page(context, _packed_page_limit(context) if is_packed else params.limit)
+    params = context.params  # A session may have raised the level or the number of replicas.
     receipt = format_receipt(context.service.view, params.level, params.reads_needed, page.acks, page.replicas)
     headers = f"KV-Receipt: {receipt}\r\n{cors_headers(context.request)}"
     now_ms = context.service.view.cluster_time_ms()
@@ -67,7 +69,7 @@ async def count_keys(context: RequestContext) -> Response:
     page = _release(context) if params.release else await _paced_page(context, params.limit)
     if not params.limit:  # A long count does not show that the node is overloaded.
         context.exclude_from_latency()
-    receipt = batch_receipt(context.service.view, params.level, params.reads_needed)
+    receipt = batch_receipt(context.service.view, context.params.level, context.params.reads_needed)
     return json_response({"count": page.count, **_continuation(page)}, headers=f"KV-Receipt: {receipt}\r\n")
 
 
@@ -113,7 +115,6 @@ async def readable_page(
     Raises Problem if the page cannot be read. `verb` completes the sentence "Nothing was ..." in its message.
     With `copies`, that many replicas get the record of every key that the page covers, including the tombstones.
     """
-    sessions.reject(context)
     service = context.service
     params = context.params
     timeout_s = params.timeout_s
@@ -126,13 +127,20 @@ async def readable_page(
     if copies:
         request = replace(request, needed=max(request.needed, copies), replicates=True)
     ranges = readable_ranges(context, after)
-    if params.snapshot:
-        outcome = await _snapshot_page(context, request, ranges)
+    read_page = partial(_page, context, ranges)
+    if sessions.attach(context) is None:
+        outcome = await read_page(request)
     else:
-        outcome = await _joined_page(context, request, ranges, None, timeout_s)
+        outcome = await page_in_session(context, request, ranges, read_page)
     if not isinstance(outcome, ListOk):
         raise key_problem(service.view, request, outcome, verb)
     return outcome
+
+
+async def _page(context: RequestContext, ranges: list[KeyRange], request: ListRequest) -> ListOutcome:
+    if context.params.snapshot:
+        return await _snapshot_page(context, request, ranges)
+    return await _joined_page(context, request, ranges, None, request.timeout_s)
 
 
 async def _snapshot_page(context: RequestContext, request: ListRequest, ranges: list[KeyRange]) -> ListOutcome:

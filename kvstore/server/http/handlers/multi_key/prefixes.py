@@ -26,6 +26,7 @@ from kvstore.server.http.handlers.multi_key.batch_run import prepare_deletes
 from kvstore.server.http.handlers.multi_key.listing import readable_page
 from kvstore.server.http.idempotency.replication import FirstAttempt, not_replicated, time_left_s
 from kvstore.server.http.parsing.conditions import reject_conditions
+from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import NEEDS_STRONG
 from kvstore.server.http.responses.problems import Problem
@@ -59,6 +60,7 @@ async def delete(context: RequestContext) -> Response:
             "prefix", "the prefix is empty, so nothing was deleted; to delete every key, add all=true"
         )
     reject_conditions(context.request.headers)
+    sessions.reject(context)
     prefix = context.params.prefix.encode()
     if context.params.level is not Level.STRONG and context.service.cluster.has_history_under(prefix):
         raise invalid_parameter("consistency", NEEDS_STRONG)
@@ -91,6 +93,7 @@ async def delete(context: RequestContext) -> Response:
 
 async def replicate_replayed(context: RequestContext, first: FirstAttempt) -> Response:
     """Bring the range that the first attempt has deleted to the retry's higher `w`, and delete nothing more."""
+    sessions.reject(context)
     context.exclude_from_latency()
     params = context.params
     last = msgspec.json.decode(first.response.body).get("next")

@@ -1,0 +1,39 @@
+"""An encoded session has as many key names as fit, and the previous release still reads its versions."""
+
+from __future__ import annotations
+
+import struct
+from base64 import urlsafe_b64decode
+from hashlib import sha256
+
+import pytest
+
+from kvstore.api.headers.sessions import KEYS_MAX, SessionVersions
+
+VERSION = 1 << 57
+
+
+def entries_as_0_6_0_reads_them(session: SessionVersions) -> dict[bytes, int]:
+    return dict(struct.iter_unpack(">6sQ", urlsafe_b64decode(str(session).removeprefix("v1.") + "==")))
+
+
+@pytest.mark.parametrize(("count", "has_all_names"), [(1, True), (15, True), (60, False), (KEYS_MAX, False)])
+def test_newest_names_fit_beside_all_versions(count: int, has_all_names: bool) -> None:
+    session, keys = SessionVersions(), [sha256(b"%d" % number).hexdigest().encode() for number in range(count)]
+    for number, key in enumerate(keys):
+        session.record(key, VERSION + number)
+    decoded = SessionVersions(str(session))
+    named = decoded.named_keys()
+    assert len(str(session)) <= 2_400
+    assert sorted(entries_as_0_6_0_reads_them(session).values()) == [*range(VERSION, VERSION + count)]
+    assert named == sorted(keys[count - len(named) :])
+    assert (len(named) == count) is has_all_names
+    assert decoded.unnamed(VERSION * 3 // 2) == ([*range(VERSION, VERSION + count - len(named))], [])
+
+
+def test_waiting_change_without_a_name_is_told_from_a_version() -> None:
+    session = SessionVersions()
+    for number in range(KEYS_MAX // 2):
+        session.reserve_change(b"%d" % number)
+        session.record_change(b"%d" % number, VERSION + number, is_delivered=number > 0)
+    assert SessionVersions(str(session)).unnamed(VERSION * 3 // 2) == ([], [VERSION])
