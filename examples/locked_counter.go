@@ -15,6 +15,7 @@ import (
 	"fmt"
 	"io"
 	"log"
+	"net"
 	"net/http"
 	"net/url"
 	"os"
@@ -38,16 +39,19 @@ type Client struct {
 }
 
 // Request describes one call. Wait is the time for which the node may queue it for a lock.
+// Session points to the KV-Session, which starts as "new". The call updates it, so do not share it between goroutines.
 type Request struct {
 	Method, Path string
 	Headers      map[string]string
 	Body         []byte
 	Wait         time.Duration
+	Session      *string
 }
 
 // Problem is an error response. Its Code is "outcome-unknown" if a write may have been applied.
 type Problem struct {
 	Code, Detail, Outcome string
+	Parameter             string
 	Forgotten             bool
 	status                int
 	retryAfter            time.Duration
@@ -72,7 +76,8 @@ func uuid7() (string, error) {
 }
 
 // Do sends a request to one node after another until one gives a final response, and returns the body.
-// A write to keys must be strong, and is applied at most once.
+// The level is the one in Path, or else the default of the prefix or the node. A strong write is applied at most once,
+// and so is a weak increment, append or batch.
 func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
 	header := http.Header{}
 	for name, value := range r.Headers {
@@ -81,7 +86,16 @@ func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
 	if c.Token != "" {
 		header.Set("Authorization", "Bearer "+c.Token)
 	}
-	if r.Method != "GET" && !strings.HasPrefix(r.Path, "/v1/locks/") {
+	if r.Session != nil {
+		header.Set("KV-Session", *r.Session)
+	}
+	_, rawQuery, _ := strings.Cut(r.Path, "?")
+	query, _ := url.ParseQuery(rawQuery)
+	isRead := r.Method == "GET" || r.Method == "HEAD" || query.Has("max-staleness")
+	isWrite := !isRead && !strings.HasPrefix(r.Path, "/v1/locks/")
+	mayRepeat := !isWrite || strings.HasPrefix(r.Path, "/v1/kv/") // Repeating a put or a delete gives the same value.
+	hasKey := isWrite && query.Get("consistency") != "weak" && query.Get("consistency") != "eventual"
+	if hasKey {
 		key, err := uuid7()
 		if err != nil {
 			return nil, err
@@ -89,7 +103,7 @@ func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
 		header.Set("Idempotency-Key", key)
 	}
 	deadline := time.Now().Add(retryFor).Round(0) // Round selects the wall clock, which also runs during a suspend.
-	for isRetry := false; ; isRetry = true {
+	for mayBeApplied := false; ; {
 		node := c.current.Load()
 		body, err := attempt(ctx, c.Nodes[node], r, header)
 		if err == nil {
@@ -100,22 +114,37 @@ func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
 			if p.Forgotten {
 				return nil, p
 			}
+			if hasKey && p.Parameter == "idempotency" && (mayRepeat || !mayBeApplied) {
+				hasKey = false // The default level is weak or eventual, which works only without the key.
+				header.Del("Idempotency-Key")
+				continue
+			}
 			if p.status < 500 && p.status != 408 && p.status != 429 && p.Outcome != "unknown" {
 				// Only these statuses come from the data. The others say nothing about an earlier attempt.
-				if !isRetry || p.Code != "" && (p.status == 404 || p.status == 409 || p.status == 410 || p.status == 412) {
+				if !mayBeApplied || p.Code != "" && (p.status == 404 || p.status == 409 || p.status == 410 || p.status == 412) {
 					return nil, p
 				}
 				return nil, &Problem{Code: "outcome-unknown", Detail: "Outcome unknown: a retry was rejected. " + p.Detail}
 			}
 			pause += p.retryAfter
 		}
+		mayBeApplied = mayBeApplied || !isNotApplied(err)
 		if ctx.Err() == nil {
 			c.current.Store((node + 1) % int32(len(c.Nodes)))
 		}
-		if !sleep(ctx, pause) || time.Now().After(deadline) {
+		if mayBeApplied && !hasKey && !mayRepeat || !sleep(ctx, pause) || time.Now().After(deadline) {
 			return nil, &Problem{Code: "outcome-unknown", Detail: "Outcome unknown: no final response. " + err.Error()}
 		}
 	}
+}
+
+// isNotApplied returns true if an attempt found no connection, or if a node says that it changed nothing.
+func isNotApplied(err error) bool {
+	if p, ok := err.(*Problem); ok {
+		return p.Outcome == "not-applied" || p.Outcome == "none"
+	}
+	var failure *net.OpError
+	return errors.As(err, &failure) && failure.Op == "dial"
 }
 
 func attempt(ctx context.Context, node string, r Request, header http.Header) ([]byte, error) {
@@ -135,6 +164,9 @@ func attempt(ctx context.Context, node string, r Request, header http.Header) ([
 		return nil, err
 	}
 	defer response.Body.Close()
+	if session := response.Header.Get("KV-Session"); session != "" && r.Session != nil {
+		*r.Session = session
+	}
 	body, err := io.ReadAll(response.Body)
 	if err != nil || response.StatusCode < 300 {
 		return body, err

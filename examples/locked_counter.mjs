@@ -31,43 +31,56 @@ function uuid7() {
 }
 
 // Sends a request to one node after another until one gives a final response, and returns the body as a Buffer.
-// A write to keys must be strong, and is applied at most once. Throws a KvError, whose code is "outcome-unknown" if
-// the write may have been applied. `signal` stops the retries.
-async function request(method, path, { headers = {}, body, waitS = 0, signal } = {}) {
+// The level is the one in `path`, or else the default of the prefix or the node. A strong write is applied at most
+// once, and so is a weak increment, append or batch. Throws a KvError, whose code is "outcome-unknown" if the write
+// may have been applied. `session` is an object that starts as {} and keeps the KV-Session. `signal` stops the retries.
+async function request(method, path, { headers = {}, body, waitS = 0, session, signal } = {}) {
   headers = new Headers(headers);
   if (TOKEN) headers.set("Authorization", `Bearer ${TOKEN}`);
-  let target = `${path}${path.includes("?") ? "&" : "?"}timeout=${TIMEOUT_S}s`;
-  if (method !== "GET" && !path.startsWith("/v1/locks/")) {
-    headers.set("Idempotency-Key", uuid7());
-    target += "&idempotency=logged";
-  }
+  if (session) headers.set("KV-Session", session.header ?? "new");
+  const target = `${path}${path.includes("?") ? "&" : "?"}timeout=${TIMEOUT_S}s`;
+  const isWrite = !["GET", "HEAD"].includes(method) && !path.startsWith("/v1/locks/") && !/[?&]max-staleness=/.test(path);
+  const mayRepeat = !isWrite || path.startsWith("/v1/kv/"); // Repeating a put or a delete gives the same value.
+  let hasKey = isWrite && !/[?&]consistency=(weak|eventual)(&|$)/.test(path);
+  if (hasKey) headers.set("Idempotency-Key", uuid7());
   const deadline = Date.now() + RETRY_S * 1000;
   let failure;
+  let mayBeApplied = false;
   do {
     const node = currentNode;
     let response, data;
     try {
       const timeout = AbortSignal.timeout((waitS + TIMEOUT_S + 1) * 1000);
-      response = await fetch(NODES[node] + target, { method, headers, body, signal: timeout });
+      const url = NODES[node] + target + (hasKey ? "&idempotency=logged" : "");
+      response = await fetch(url, { method, headers, body, signal: timeout });
       data = Buffer.from(await response.arrayBuffer());
     } catch (error) {
       failure = error.cause ?? error;
+      mayBeApplied ||= !["ECONNREFUSED", "ENOTFOUND"].includes(failure.code);
     }
     if (data) {
+      if (session) session.header = response.headers.get("KV-Session") ?? session.header;
       if (response.ok) return data;
-      const isProblem = response.headers.get("Content-Type")?.startsWith("application/problem+json");
+      const isProblem = data.length > 0 && response.headers.get("Content-Type")?.startsWith("application/problem+json");
       const problem = isProblem ? JSON.parse(data) : { detail: `HTTP status ${response.status}` };
       if (problem.forgotten) throw new KvError(problem.code, problem.detail);
+      if (hasKey && problem.parameter === "idempotency" && (mayRepeat || !mayBeApplied)) {
+        hasKey = false; // The default level is weak or eventual, which works only without the key.
+        headers.delete("Idempotency-Key");
+        continue;
+      }
       if (response.status < 500 && ![408, 429].includes(response.status) && problem.outcome !== "unknown") {
         // Only these statuses come from the data. The others say nothing about an earlier attempt.
-        if (failure && !(isProblem && [404, 409, 410, 412].includes(response.status))) {
+        if (mayBeApplied && !(isProblem && [404, 409, 410, 412].includes(response.status))) {
           throw new KvError("outcome-unknown", `Outcome unknown: a retry was rejected. ${problem.detail}`);
         }
         throw new KvError(problem.code, problem.detail);
       }
       failure = problem.detail;
+      mayBeApplied ||= !["not-applied", "none"].includes(problem.outcome);
     }
     currentNode = (node + 1) % NODES.length;
+    if (mayBeApplied && !hasKey && !mayRepeat) break;
     await sleep(1000 * (Number(response?.headers.get("Retry-After")) || 0.1) + 100 * Math.random());
   } while (Date.now() < deadline && !signal?.aborted);
   throw new KvError("outcome-unknown", `Outcome unknown: ${method} ${path} got no final response. ${failure}`);
