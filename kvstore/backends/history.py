@@ -70,7 +70,7 @@ def to_public_policy(prefix: str, policy: Policy, usage: Usage | None = None) ->
         for setting in SETTINGS
         if (value := getattr(policy, setting.field))
     }
-    used = {"keys_used": usage.keys, "bytes_used": usage.size} if usage else {}
+    used: dict[str, Any] = {"keys_used": usage.keys, "bytes_used": usage.size} if usage else {}
     return values.Policy(prefix, **fields, **used)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime
-from typing import Literal
+from typing import Any, Literal
 
 from msgspec import UNSET, UnsetType
 
@@ -444,7 +444,7 @@ def _to_ms(name: str, duration: object) -> float:
     return to_seconds(name, duration) * 1000
 
 
-_CONVERTERS: dict[str, Callable[[str, object], float | str]] = {
+_CONVERTERS: dict[str, Callable[[str, Any], float | str]] = {
     "ms": _to_ms,
     "choice": to_text,
     "replicas": to_replica_count,

@@ -52,3 +52,31 @@ def test_copies_and_backups_carry_the_settings_through_every_store(cli: Cli, tmp
             if target not in backups:
                 with kvstore.connect(target, timeout=30, consistency="strong") as db:
                     assert (db.policies(), db.count("")) == (expected, 3)
+
+
+@pytest.mark.extended
+@pytest.mark.cluster
+def test_commands_take_the_defaults_of_a_restored_policy(cli: Cli, tmp_path: Path) -> None:
+    file, backup = f"file:{tmp_path / 'db'}", tmp_path / "backup.kvb"
+    with kvstore.connect(file) as db:
+        db.set_policy("", consistency="weak")
+        db.set_policy("stock/", writes_need="all")
+        db.put("stock/1", "5")
+    assert cli("copy", file, f"backup:{backup}").code == 0
+    with ClusterHarness(tmp_path, 3) as cluster:
+        nodes = ",".join(cluster.endpoints)
+
+        def receipt(*arguments: str) -> str:
+            result = cli(*arguments, "--receipt", "--endpoints", nodes)
+            assert result.code == 0, result.err
+            return result.err
+
+        restored = cli("restore", str(backup), "--endpoints", nodes)
+        assert restored.code == 0, restored.err
+        for arguments in (("put", "cart", "1"), ("get", "cart"), ("delete", "cart")):
+            assert "consistency=weak" in receipt(*arguments)
+        assert "consistency=strong" in receipt("put", "stock/1", "4", "--if-match", "*")
+        assert "needed=3" in receipt("put", "stock/1", "3")
+        assert "writes_need=all" in cli("put", "stock/1", "2", "-w", "2", "--endpoints", nodes).err
+        with kvstore.connect(nodes, timeout=30) as db:
+            assert db.update("stock/1", lambda found: "9").receipt.level == "strong"

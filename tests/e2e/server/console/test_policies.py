@@ -284,7 +284,9 @@ def test_consistency_settings_are_set_shown_and_removed(page: Page, cluster: Clu
     save(page, r="quorum")
     expect_success(page)
     assert stored(cluster)["carts/"] == {"consistency": "weak", "r": "quorum", "w": 2, "writes_need": "quorum"}
-    expect(page.locator("tr", has_text="carts/")).to_contain_text(re.compile("weak.*r: quorum.*w: 2.*writes need: quorum"))
+    expect(page.locator("tr", has_text="carts/")).to_contain_text(
+        re.compile("weak.*r: quorum.*w: 2.*writes need: quorum")
+    )
     assert_fits_window(page)
 
     action(page, "carts/", "Edit").click()
