@@ -1,0 +1,61 @@
+"""Tests that a node without a majority follows the consistency settings of policies, also after a restart."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.http_client import Client, NoResponse
+from tests.support.tokens import ROOT_TOKEN, call_with_token
+
+POLICIES = {
+    "cart/": {"consistency": "weak"},
+    "stock/": {"writes_need": "strong"},
+    "orders/": {"consistency": "eventual", "writes_need": "quorum"},
+}
+
+
+@pytest.mark.extended
+def test_policies_hold_at_a_node_that_is_cut_off_or_has_restarted_alone(tmp_path: Path) -> None:
+    (tmp_path / "root").write_text(ROOT_TOKEN)
+    with ClusterHarness(tmp_path, flags=["--root-token-file", str(tmp_path / "root")]) as cluster:
+        options = {"name": "shop", "allow": ["read", "write"], "offline": "24h"}
+        token = call_with_token(cluster, "n1", ROOT_TOKEN, "POST", "/v1/tokens", **options).json()["token"]
+
+        def status(method: str, target: str) -> int:
+            with closing(Client(cluster.http_address("n1"))) as client:
+                return client.call(method, f"/v1/{target}", None, {"Authorization": f"Bearer {token}"}).status
+
+        def is_listening() -> bool:
+            with suppress(NoResponse):
+                return bool(status("GET", "whoami"))
+            return False
+
+        def check() -> None:
+            wait_until(lambda: status("PUT", "kv/cart/1") == 200, "a write at the prefix's default level")
+            assert [status("GET", "kv/cart/1"), status("POST", "incr/cart/n"), status("GET", "kv?prefix=cart/")] == [
+                200
+            ] * 3
+            for target in ("stock/1?consistency=weak", "stock/1?consistency=eventual", "orders/1?w=1"):
+                assert [status("PUT", f"kv/{target}"), status("POST", f"incr/{target}")] == [400, 400], target
+            assert status("DELETE", "kv?all=true&consistency=weak") == 400
+            for key in ("stock/1", "orders/1"):
+                assert status("PUT", f"kv/{key}?timeout=500ms") in (503, 504), key
+            assert status("GET", "kv/stock/1?consistency=weak") == 404
+
+        assert status("GET", "whoami") == 200
+        for prefix, settings in POLICIES.items():
+            assert (
+                call_with_token(cluster, "n2", ROOT_TOKEN, "PUT", f"/v1/policies?prefix={prefix}", **settings).status
+                == 200
+            )
+        cluster.kill("n2", "n3")
+        wait_until(lambda: cluster.unready_reason("n1"), "n1 to notice that it is alone")
+        check()
+        cluster.kill("n1")
+        cluster.spawn("n1")
+        wait_until(is_listening, "n1 to listen")
+        check()
