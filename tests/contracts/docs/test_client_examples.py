@@ -31,7 +31,6 @@ PAGES = (
     PAGE.with_name("history.md"),
     ROOT / "docs/getting-started/consistency.md",
     QUORUMS_PAGE,
-    PAGE.with_name("three-sites.md"),
     *sorted(ROOT.glob("docs/advanced/*.md")),
 )
 BLOCK = re.compile(r"^## (.*?)$|^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)

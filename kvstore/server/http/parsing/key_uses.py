@@ -63,7 +63,9 @@ def has_callers_idempotency_key(params: QueryParams, headers: Headers) -> bool:
     key = headers.get(IDEMPOTENCY_KEY)
     if key is None or params.idempotency == "auto":
         return False
-    return not (params.idempotency == request_ids.LOGGED and key.strip('"').startswith(request_ids.PREFIX))
+    key = key.strip('"')
+    is_generated = key.startswith(request_ids.PREFIX) or request_ids.is_uuid7(key)
+    return not (params.idempotency == request_ids.LOGGED and is_generated)
 
 
 def _is_conditional(headers: Headers) -> bool:
