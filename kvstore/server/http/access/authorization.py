@@ -98,7 +98,7 @@ class Requirement(NamedTuple):
     """If the scope needs permissions and there are none, every request is denied."""
     allows_offline: bool = False
     """Whether a node that cannot read the token table accepts offline tokens. If the route has a consistency level,
-    this applies only to weak and eventual requests.
+    this applies only to weak and eventual requests, and to reads with a bound on staleness.
     """
 
     @property
@@ -311,7 +311,7 @@ class AccessControl:
         is_admitted = context.route is not None
         params = context.params if is_admitted else self._parse_query(context, route)
         if params.level is Level.STRONG:
-            return False
+            return params.max_staleness_s is not None
         if request.method in ("GET", "HEAD"):
             return True
         # The handler rejects an automatic idempotency key on a weak write, and the client then retries without one.

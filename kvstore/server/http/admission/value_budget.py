@@ -179,6 +179,8 @@ class ValueBudget:
         """
         keys = list(keys)
         sizes = dict.fromkeys(keys) if quorum else self._cached_sizes(keys)
+        if context.params.max_staleness_s is not None:  # A read from this node's memory must not wait for a peer.
+            sizes |= {key: size for key in keys if (size := self._cluster.bounded_read_size(key)) is not None}
         unknown = [key for key, size in sizes.items() if size is None]
         if unknown:
             found = await self._look_up(context, unknown, quorum=quorum)
