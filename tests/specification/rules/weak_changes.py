@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
+from typing import Any
 
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
@@ -20,6 +22,11 @@ class WeakChangeRules(KeyRules):
     def _change(self, key: str) -> Operation:
         change = self.plain_operation("incr", "append", "append", key=key)
         return replace(change, value=b"%d" % self.dice.randrange(10)) if change.value is not None else change
+
+    def _leave_waiting(self, key: str, client: Any) -> None:
+        """An idle node delivers its first change at once, and the second after a pause."""
+        for change in (Operation("append", key, b"1"), self._change(key)):
+            self.run_alone(change, client, self._level())
 
     @step("Client.incr", "Client.append", "Client.batch", when=lambda self: not self.store.weak_quorum, weight=2)
     def several_weak_changes(self) -> None:
@@ -45,14 +52,17 @@ class WeakChangeRules(KeyRules):
     def list_after_weak_change(self) -> None:
         """Listings and counts at the node that took a change include it, at every level."""
         client = self.new_client(routing=False)
-        for how in ({"consistency": self._level()}, {"consistency": "strong"}, {"snapshot": True}):
+        ways = {"consistency": self._level()}, {"consistency": "strong"}, {"snapshot": True}
+        for how, is_count in product(ways, (True, False)):
+            self.run_alone(Operation("delete", key := self.key()))
             self.settle(quiet_s=DELIVERY_S)
-            self.run_alone(self._change(self.key()), client, self._level())
-            if self.dice.chance(0.3):
+            self._leave_waiting(key, client)
+            if is_count:
                 self.compare("count", len(self.model.readable("")), self.call(client.count, **how))
-            options = draw_selection(self.dice) if self.dice.chance(0.3) else {"values": True}
-            expected = without_versions(self.model.listing(**options))
-            self.compare("list", expected, self.call(client.list, **options, **how))
+            else:
+                options = draw_selection(self.dice) if self.dice.chance(0.2) else {"values": True}
+                expected = without_versions(self.model.listing(**options))
+                self.compare("list", expected, self.call(client.list, **options, **how))
             self.wait_for_delivery()
         self.succeed(client.close)
 
@@ -60,12 +70,12 @@ class WeakChangeRules(KeyRules):
     def delete_after_weak_change(self) -> None:
         """Every kind of delete at the node that took a change stays later than the change."""
         client = self.new_client(routing=False)
-        for kind in self.dice.sample(("weak", "strong", "batch", "transaction", "prefix"), 3):
+        for kind in ("weak", "strong", "batch", "transaction", "prefix"):
             self.settle(quiet_s=DELIVERY_S)
             delete = Operation("delete", key := self.key())
             if self.model.state.history_policy(key):
                 continue
-            self.run_alone(self._change(key), client, self._level())
+            self._leave_waiting(key, client)
             if kind == "transaction":
                 self.run_transaction([delete], client)
             elif kind == "batch":
