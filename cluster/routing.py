@@ -17,7 +17,6 @@ from kvstore.cluster.history.enforcement import PolicyEnforcer, operation_of, po
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
-from kvstore.cluster.model.operations import SetAction
 from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import (
     FencedReadOutcome,
@@ -265,7 +264,7 @@ class RequestRouter:
 
         `is_admitted` is for the changes in the outbox, which have passed their quotas and `writes_need` already.
         """
-        if self._outbox_keys and (deleted := _deleted_keys(request)):
+        if self._outbox_keys and (deleted := request.deleted_keys):
             waited = await self.outbox.progress.wait_for_keys(deleted, request.timeout_s)
             if isinstance(waited, ReplicasUnavailable):
                 return waited
@@ -331,11 +330,6 @@ async def _await_outcome(begin: Callable[[Callable[[Outcome | Exception], None]]
     if isinstance(outcome, Exception):
         raise outcome
     return outcome
-
-
-def _deleted_keys(request: TransactionRequest) -> list[bytes]:
-    actions = ((key, operation.action) for key, operation in request.operations)
-    return [key for key, action in actions if isinstance(action, SetAction) and action.value is None]
 
 
 def _report_one(index: int, on_outcomes: OnOutcomes, outcome: Any) -> None:
