@@ -34,8 +34,8 @@ class OutboxListings:
         """Return one page of keys or their number. A snapshot must have been taken after wait_for_ranges()."""
         if request.at_least:
             versions = dict(request.at_least)
-            overlay = Overlay(partial(self._estimated_keys_and, versions), partial(self._read_at_least, versions))
-            return await self._lister.page(request, overlay)
+            keys_in, read = partial(self._estimated_keys_and, versions), partial(self._read_at_least, versions)
+            return await self._lister.page(request, Overlay(keys_in, read))
         if request.snapshot is not None or not self._store.by_key:
             return await self._lister.page(request)
         if request.level is not Level.STRONG:
