@@ -61,8 +61,9 @@ class WeakChangeRules(KeyRules):
                 self.compare("count", len(self.model.readable("")), self.call(client.count, **how))
             else:
                 options = draw_selection(self.dice) if self.dice.chance(0.2) else {"values": True}
-                expected = without_versions(self.model.listing(**options))
-                self.compare("list", expected, self.call(client.list, **options, **how))
+                listed = self.call(client.list, **options, **how)
+                self.model.advance(self.environment.now())  # A strong listing has waited for the delivery.
+                self.compare("list", without_versions(self.model.listing(**options)), listed)
             self.wait_for_delivery()
         self.succeed(client.close)
 
