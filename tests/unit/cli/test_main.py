@@ -63,6 +63,7 @@ def test_every_option_has_an_environment_variable_except_the_listed_ones() -> No
         without_variable -= {f"policy set {flag}", f"policy update {flag}"}
     without_variable.discard("trace --write")  # a variable must not turn a read into a write
     without_variable -= {"incr --consistency", "append --consistency"}  # a default must not weaken them
+    without_variable -= {"get --max-staleness", "exists --max-staleness"}  # a variable must not make reads stale
     with_file_option = {option.split()[0] for option in without_variable if option.endswith(" --file")}
     assert with_file_option == {"put", "get"}
     flags = {option.rpartition(" ")[2] for option in without_variable}
