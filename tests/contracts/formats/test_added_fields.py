@@ -52,6 +52,16 @@ def test_pinned_session_with_weak_changes_is_decoded() -> None:
     assert (session.version_before_change(b"waiting"), session.version_before_change(b"delivered")) == (4, 7)
 
 
+def test_pinned_session_with_key_names_is_decoded() -> None:
+    session = SessionVersions(
+        "v1.x5SDAoi-S04sKtFPLCjHlIMCiL7ISWVIBjGTi8eUgwKIvg6vyE1lKMssx5SDAoi-ziwpBgAAAADHlIMCiL4AAAAAAAAABwV2HF6ZTQAAAAAA"
+        "AAAJ_lu33U5zAAAAAAAAAAo"
+    )
+    versions = {key.decode(): session.version_of(key) for key in session.named_keys()}
+    assert versions == {"cart/apple": 7, "cart/crème": 9, "visits": 0}
+    assert session.waiting_change(b"visits") == 5
+
+
 def test_pinned_name_of_a_progress_marker() -> None:
     assert progress_key(2, 5, 64) == b"\x00outbox-progress/2/50"
 
