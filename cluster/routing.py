@@ -13,7 +13,7 @@ from kvstore.cluster.coordination.reading.at_least import read_at_least
 from kvstore.cluster.coordination.reading.bounded_reads import BoundedReads
 from kvstore.cluster.coordination.reading.replicating_read import read_and_replicate
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.history.enforcement import PolicyEnforcer, operation_of, policy_changed
+from kvstore.cluster.history.enforcement import PolicyEnforcer, operation_of, policies_unknown, policy_changed
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
@@ -252,10 +252,19 @@ class RequestRouter:
 
     def begin_change(self, request: ChangeRequest, on_outcome: Callable[[Any], None]) -> None:
         """Start a weak increment or append, which waits in this node's outbox."""
-        if self._policies.prefixes and self.enforcer.is_too_weak(request.key, request.level, 1):
+        if not self._policies.is_loaded:
+            self._spawn(partial(self._read_policies_and_change, request), on_outcome, "read the policies")
+        elif self._policies.prefixes and self.enforcer.is_too_weak(request.key, request.level, 1):
             on_outcome(policy_changed(1))
         else:
             self.outbox.begin_change(request, on_outcome)
+
+    async def _read_policies_and_change(self, request: ChangeRequest) -> object:
+        deadline_s = self._now_s() + request.timeout_s
+        await self._policies.refresh(request.timeout_s / 2)
+        if not self._policies.is_loaded:
+            return policies_unknown(1)
+        return await _await_outcome(partial(self.begin_change, replace(request, timeout_s=deadline_s - self._now_s())))
 
     async def transact(
         self, request: TransactionRequest, author: Author | None = None, *, is_admitted: bool = False

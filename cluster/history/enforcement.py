@@ -57,8 +57,6 @@ GROUP_KEYS_MAX = 32
 """The number of unconditional writes of a batch that share one transaction."""
 TRANSITION_MS = 60_000
 """A request that was created up to this long after its key's policy changed may have run under the earlier policy."""
-WEAK_WAIT_S = 0.25
-"""How long a weak write waits for a new node to read the policies, before it continues without them."""
 
 
 class PolicyEnforcer:
@@ -124,11 +122,11 @@ class PolicyEnforcer:
         is_strong = first.level is Level.STRONG
         if self._must_read_policies(first):
             deadline_s = self._now_s() + timeout_s
-            await self._policies.refresh(timeout_s / 2 if is_strong else min(timeout_s / 2, WEAK_WAIT_S))
+            await self._policies.refresh(timeout_s / 2)
             timeout_s = deadline_s - self._now_s()
-            if is_strong and not self._policies.is_loaded:
-                return [ReplicasUnavailable(first.needed, 0, ())]
-            if not self._policies.is_loaded or (len(requests) == 1 and not self._is_affected(first)):
+            if not self._policies.is_loaded:
+                return [ReplicasUnavailable(first.needed, 0, ()) if is_strong else policies_unknown(first.needed)]
+            if len(requests) == 1 and not self._is_affected(first):
                 return [await self._coordinator.write(replace(first, timeout_s=timeout_s))]
         if any(self.is_too_weak(request.key, request.level, request.needed) for request in requests):
             return [policy_changed(first.needed)] * len(requests)
@@ -238,6 +236,11 @@ class PolicyEnforcer:
         operations = [(key, replace(operation, request_id=None))]
         outcome = await self._transact(replace(request, operations=operations, idempotency_key=idempotency_key))
         return Unknown(request.needed, 0, (), None, is_id_reused=True) if isinstance(outcome, TxnKeyReused) else outcome
+
+
+def policies_unknown(needed: int) -> ReplicasUnavailable:
+    """Return the outcome of a weak write at a node that has never read the policies, which may forbid the write."""
+    return ReplicasUnavailable(needed, 0, (), "this node is new, and must first read the policies from a majority")
 
 
 def policy_changed(needed: int) -> ReplicasUnavailable:

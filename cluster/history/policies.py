@@ -5,8 +5,8 @@ lease in lease.py, or else reads the table first. A change is reported as done o
 its disk, or once the leases of the others have expired. Raising or removing a quota needs only the majority that stores
 it, because a member that misses the change admits no forbidden write.
 
-A node with a new data directory reads the table before its first write. After any other start, strong writes try to
-read it first. Reads, erasures and sweeps of history fail unless they can.
+A node with a new data directory accepts no write at any level until it has read the table. After any other start,
+strong writes try to read it first. Reads, erasures and sweeps of history fail unless they can.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -59,3 +60,28 @@ def test_policies_hold_at_a_node_that_is_cut_off_or_has_restarted_alone(tmp_path
         cluster.spawn("n1")
         wait_until(is_listening, "n1 to listen")
         check()
+
+
+@pytest.mark.extended
+def test_member_with_a_new_data_directory_refuses_weak_writes_until_it_has_the_policies(tmp_path: Path) -> None:
+    (tmp_path / "root").write_text(ROOT_TOKEN)
+    with ClusterHarness(tmp_path, flags=["--root-token-file", str(tmp_path / "root")]) as cluster:
+
+        def status(node: str, method: str, target: str, **body: object) -> int:
+            return call_with_token(cluster, node, ROOT_TOKEN, method, f"/v1/{target}", **body).status
+
+        assert status("n1", "PUT", "policies?prefix=stock/", writes_need="strong") == 200
+        assert status("n1", "PUT", "kv/stock/1?w=all", left=5) == 200
+        cluster.kill("n2", "n3")
+        shutil.rmtree(cluster.data("n3"))
+        cluster.spawn("n3")
+        wait_until(lambda: "recovering" in str(cluster.unready_reason("n3")), "n3 to learn that it has lost its data")
+        for level in ("weak", "eventual"):
+            for method, route in (("PUT", "kv"), ("DELETE", "kv"), ("POST", "append")):
+                assert status("n3", method, f"{route}/stock/1?consistency={level}&timeout=1s") == 503, (level, method)
+
+        cluster.spawn("n2")
+        cluster.wait_ready()
+        wait_until(lambda: status("n3", "PUT", "kv/cart/1?consistency=weak") == 200, "n3 to accept a weak write")
+        assert status("n3", "PUT", "kv/stock/1?consistency=weak") == 400
+        assert call_with_token(cluster, "n1", ROOT_TOKEN, "GET", "/v1/kv/stock/1").json() == {"left": 5}
