@@ -48,7 +48,8 @@ type Request struct {
 	Session      *string
 }
 
-// Problem is an error response. Its Code is "outcome-unknown" if a write may have been applied.
+// Problem is an error response. Its Code is "outcome-unknown" if a write may have been applied, and "unavailable" if
+// the retries ended and nothing was changed.
 type Problem struct {
 	Code, Detail, Outcome string
 	Parameter             string
@@ -133,6 +134,9 @@ func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
 			c.current.Store((node + 1) % int32(len(c.Nodes)))
 		}
 		if mayBeApplied && !hasKey && !mayRepeat || !sleep(ctx, pause) || time.Now().After(deadline) {
+			if isRead || !mayBeApplied {
+				return nil, &Problem{Code: "unavailable", Detail: "Unavailable: " + err.Error()}
+			}
 			return nil, &Problem{Code: "outcome-unknown", Detail: "Outcome unknown: no final response. " + err.Error()}
 		}
 	}

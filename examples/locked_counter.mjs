@@ -33,13 +33,15 @@ function uuid7() {
 // Sends a request to one node after another until one gives a final response, and returns the body as a Buffer.
 // The level is the one in `path`, or else the default of the prefix or the node. A strong write is applied at most
 // once, and so is a weak increment, append or batch. Throws a KvError, whose code is "outcome-unknown" if the write
-// may have been applied. `session` is an object that starts as {} and keeps the KV-Session. `signal` stops the retries.
+// may have been applied, and "unavailable" if the retries ended and nothing was changed. They end after RETRY_S, or
+// when `signal` is aborted. `session` is an object that starts as {} and keeps the KV-Session.
 async function request(method, path, { headers = {}, body, waitS = 0, session, signal } = {}) {
   headers = new Headers(headers);
   if (TOKEN) headers.set("Authorization", `Bearer ${TOKEN}`);
   if (session) headers.set("KV-Session", session.header ?? "new");
   const target = `${path}${path.includes("?") ? "&" : "?"}timeout=${TIMEOUT_S}s`;
-  const isWrite = !["GET", "HEAD"].includes(method) && !path.startsWith("/v1/locks/") && !/[?&]max-staleness=/.test(path);
+  const isRead = ["GET", "HEAD"].includes(method) || /[?&]max-staleness=/.test(path);
+  const isWrite = !isRead && !path.startsWith("/v1/locks/");
   const mayRepeat = !isWrite || path.startsWith("/v1/kv/"); // Repeating a put or a delete gives the same value.
   let hasKey = isWrite && !/[?&]consistency=(weak|eventual)(&|$)/.test(path);
   if (hasKey) headers.set("Idempotency-Key", uuid7());
@@ -83,6 +85,7 @@ async function request(method, path, { headers = {}, body, waitS = 0, session, s
     if (mayBeApplied && !hasKey && !mayRepeat) break;
     await sleep(1000 * (Number(response?.headers.get("Retry-After")) || 0.1) + 100 * Math.random());
   } while (Date.now() < deadline && !signal?.aborted);
+  if (isRead || !mayBeApplied) throw new KvError("unavailable", `Unavailable: ${method} ${path} failed. ${failure}`);
   throw new KvError("outcome-unknown", `Outcome unknown: ${method} ${path} got no final response. ${failure}`);
 }
 

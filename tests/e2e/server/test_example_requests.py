@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,16 +18,32 @@ from tests.support.tiers import extended
 
 JAVASCRIPT_MAIN = """
 const session = {};
+const signal = process.env.ONE_ATTEMPT && AbortSignal.abort();
 for (const line of process.argv.slice(2)) {
-  console.log(String(await request(...line.split(" "), { session }).catch((error) => error.code)));
+  console.log(String(await request(...line.split(" "), { session, signal }).catch((error) => error.code)));
 }
 """
 GO_MAIN = """
+// oneAttempt is cancelled when Do first checks it, which is after the first attempt.
+type oneAttempt struct {
+	context.Context
+	cancel func()
+}
+
+func (c oneAttempt) Err() error {
+	c.cancel()
+	return c.Context.Err()
+}
+
 func main() {
 	client, session := &Client{Nodes: strings.Split(os.Getenv("KVSTORE_ENDPOINTS"), ",")}, "new"
 	for _, line := range os.Args[1:] {
 		method, path, _ := strings.Cut(line, " ")
-		body, err := client.Do(context.Background(), Request{Method: method, Path: path, Session: &session})
+		ctx, cancel := context.WithCancel(context.Background())
+		if os.Getenv("ONE_ATTEMPT") != "" {
+			ctx = oneAttempt{ctx, cancel}
+		}
+		body, err := client.Do(ctx, Request{Method: method, Path: path, Session: &session})
 		if err != nil {
 			body = []byte(err.(*Problem).Code)
 		}
@@ -52,8 +69,8 @@ def send(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         build = [require_program("go"), "build", "-o", *program, source]
         subprocess.run(build, check=True, env=clean_environment(GOCACHE=str(directory / "cache")))
 
-    def run(endpoints: list[str], *lines: str) -> list[str]:
-        environment = clean_environment(KVSTORE_ENDPOINTS=",".join(endpoints))
+    def run(endpoints: list[str], *lines: str, **variables: str) -> list[str]:
+        environment = clean_environment(KVSTORE_ENDPOINTS=",".join(endpoints), **variables)
         return subprocess.check_output([*program, *lines], text=True, env=environment).splitlines()
 
     return run
@@ -81,6 +98,16 @@ def test_weak_increment_whose_response_was_lost_is_not_repeated(send: Send, node
         lost, second = send([relay.address, node], f"POST {path}", f"POST {path}")
     assert lost == "outcome-unknown"
     assert '"value":2,' in second
+
+
+def test_request_that_gives_up_is_unknown_only_if_it_may_have_written(send: Send, node: str) -> None:
+    lines = "GET /v1/kv/a", "POST /v1/incr/given-up?consistency=weak", "PUT /v1/kv/a"
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        assert send([f"http://127.0.0.1:{refusing.getsockname()[1]}"], *lines, ONE_ATTEMPT="1") == ["unavailable"] * 3
+    with Relay(node) as relay:
+        relay.fail_all(http_error(502))
+        assert send([relay.address], *lines, ONE_ATTEMPT="1") == ["unavailable", "outcome-unknown", "outcome-unknown"]
 
 
 def test_weak_put_whose_response_was_lost_is_repeated(send: Send, node: str, tmp_path: Path) -> None:
