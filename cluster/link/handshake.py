@@ -200,10 +200,10 @@ def compute_proof(secret: bytes, role: str, hello: Hello, listener: NodeIdentity
     The role is DIALLER_ROLE for the connecting node and LISTENER_ROLE for the listening node.
     """
     transcript = msgspec.msgpack.encode([role, hello, listener, listener_nonce])
-    return hmac.new(_normalize_secret(secret), transcript, sha256).digest()
+    return hmac.new(normalize_secret(secret), transcript, sha256).digest()
 
 
-def _normalize_secret(secret: bytes) -> bytes:
+def normalize_secret(secret: bytes) -> bytes:
     """Convert a text secret to plain UTF-8, so that the encoding of the secret file does not matter.
 
     The file may be UTF-8 with or without a byte order mark, UTF-16 or UTF-32. A secret that is not text is returned

@@ -9,23 +9,27 @@ key, which has twice its provisional version, plus one once the delivery is know
 rises, so copies of a session still merge entry by entry.
 
 A listing must know which keys to look for, so the encoded session also has as many key names as fit, newest first. They
-are compressed, and split over leading entries that repeat the digest of the first real entry. Of equal digests the last
+are encrypted, and split over leading entries that repeat the digest of the first real entry. Of equal digests the last
 one counts, so the previous release reads the same versions and drops the names.
 """
 
 from __future__ import annotations
 
 import struct
-import zlib
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Iterable
 from hashlib import blake2b
 
-from kvstore.cluster.model.keys import KEY_BYTES_MAX
+from kvstore.api.headers.session_names import CHUNK_BYTES, decrypt_names, encrypt_names
 from kvstore.errors import VersionLost
 from kvstore.storage.ballot import NONE, version_text
 
 HEADER = "KV-Session"
+KEY_HEADER = "KV-Session-Key"
+"""A request with this header gets it back with the encryption key of the session's names, in hex.
+
+The Python client needs that key, because it encodes its sessions itself.
+"""
 NEW = "new"
 """The value of the KV-Session header that starts a new session."""
 KEYS_MAX = 128
@@ -35,7 +39,6 @@ That many keys take about 2,400 characters, which fits the 4,096 of a cookie or 
 """
 _ENTRY = struct.Struct(">6sQ")
 """One entry of an encoded read-your-writes session: a 48-bit digest of a key, and the newest version seen of it."""
-_NAME_CHUNK_BYTES = 8
 _FORMAT_PREFIX = "v1."
 _CHANGE_SUFFIX = b"\0change"
 """Names the second entry of a key. No key contains NUL."""
@@ -53,21 +56,29 @@ class SessionVersions:
         try:
             packed = b64decode(encoded + "=" * (-len(encoded) % 4), b"-_", validate=True)
             entries = list(_ENTRY.iter_unpack(packed))
-            self._by_digest: dict[bytes, int] = dict(entries)
-            self._names: set[bytes] = set()
-            for key in _unpack_names(entries[: len(entries) - len(self._by_digest)]):
-                self._note_name(key)
-        except (ValueError, struct.error, zlib.error):
+        except (ValueError, struct.error):
             raise ValueError(
                 f"it is not a valid session token; send the {HEADER} header of the last response, "
                 f"or `{NEW}` to start a session"
             ) from None
+        self._by_digest: dict[bytes, int] = dict(entries)
+        self._names: set[bytes] = set()
+        chunks = entries[: len(entries) - len(self._by_digest)]
+        self._encrypted_names = b"".join(chunk.to_bytes(CHUNK_BYTES) for _, chunk in chunks)
+        self.encryption_key: bytes | None = None
+        """The key of the names. Without it, the text keeps the encrypted names that it came with, and adds none."""
+
+    def use_encryption_key(self, encryption_key: bytes) -> None:
+        """Decrypt the names that the session's text came with, and encrypt all names with this key from now on."""
+        if encryption_key != self.encryption_key:
+            for key in decrypt_names(self._encrypted_names, encryption_key, KEYS_MAX):
+                self.note_name(key)
+            self.encryption_key = encryption_key
 
     def __str__(self) -> str:
         """Encode the session for the KV-Session header. Any thread may call this method."""
         entries = list(self._by_digest.copy().items())
-        newest_first = sorted(self.named_keys(), key=lambda key: -max(self.version_of(key), self.waiting_change(key)))
-        chunks = _pack_names(newest_first, KEYS_MAX - len(entries))
+        chunks = [chunk for (chunk,) in struct.iter_unpack(">Q", self._names_that_fit(KEYS_MAX - len(entries)))]
         packed = b"".join(_ENTRY.pack(*entry) for entry in [(entries[0][0], chunk) for chunk in chunks] + entries)
         return _FORMAT_PREFIX + urlsafe_b64encode(packed).decode().rstrip("=")
 
@@ -107,7 +118,7 @@ class SessionVersions:
         """Record that the session has written or read a version of a key. The version may be that of a deletion."""
         self._record_digest(_key_digest(key), version)
         if version:
-            self._note_name(key.removesuffix(_CHANGE_SUFFIX))
+            self.note_name(key.removesuffix(_CHANGE_SUFFIX))
 
     def reserve_change(self, key: bytes) -> bool:
         """Make room for a weak increment or append of a key. Return False if the session is full."""
@@ -138,11 +149,18 @@ class SessionVersions:
         for digest, version in other._by_digest.items():
             self._record_digest(digest, version)
         for key in other._names:
-            self._note_name(key)
+            self.note_name(key)
 
-    def _note_name(self, key: bytes) -> None:
+    def note_name(self, key: bytes) -> None:
+        """Remember the name of a key if the session tracks that key."""
         if _key_digest(key) in self._by_digest or _key_digest(key + _CHANGE_SUFFIX) in self._by_digest:
             self._names.add(key)
+
+    def _names_that_fit(self, chunks_max: int) -> bytes:
+        if self.encryption_key is None:
+            return self._encrypted_names if len(self._encrypted_names) <= chunks_max * CHUNK_BYTES else b""
+        newest_first = sorted(self.named_keys(), key=lambda key: -max(self.version_of(key), self.waiting_change(key)))
+        return encrypt_names(newest_first, self.encryption_key, chunks_max)
 
     def _record_digest(self, digest: bytes, version: int) -> None:
         known = self._by_digest
@@ -163,26 +181,6 @@ def version_lost_error(version: int) -> VersionLost:
         f"(`{HEADER}: {NEW}`), or read without at-least.",
         lost_version=text,
     )
-
-
-def _pack_names(keys: list[bytes], chunks_max: int) -> list[int]:
-    """Compress as many of the first keys as fit into `chunks_max` numbers."""
-    bytes_max = chunks_max * _NAME_CHUNK_BYTES
-    while keys and bytes_max > 0:
-        data = zlib.compress(b"\0".join(sorted(keys)), wbits=-zlib.MAX_WBITS)
-        if len(data) <= bytes_max:
-            return [chunk for (chunk,) in struct.iter_unpack(">Q", data + bytes(-len(data) % _NAME_CHUNK_BYTES))]
-        keys = keys[: len(keys) * bytes_max // len(data)]
-    return []
-
-
-def _unpack_names(entries: list[tuple[bytes, int]]) -> list[bytes]:
-    """Return the key names in the leading entries of a session. Raises ValueError or zlib.error."""
-    if not entries:
-        return []
-    data = b"".join(chunk.to_bytes(_NAME_CHUNK_BYTES) for _, chunk in entries)
-    text = zlib.decompressobj(-zlib.MAX_WBITS).decompress(data, KEYS_MAX * (KEY_BYTES_MAX + 1)).decode()
-    return [key for key in text.encode().split(b"\0", KEYS_MAX)[:KEYS_MAX] if 0 < len(key) <= KEY_BYTES_MAX]
 
 
 def _key_digest(key: bytes) -> bytes:

@@ -97,6 +97,8 @@ class Request(Struct, frozen=True):
     If a node rejects its generated idempotency key, the caller gets that error, and sends the request again with the
     level that the error names. Only a weak change that names its level has a change id and keeps its order.
     """
+    on_error_response: Callable[[NodeResponse], None] | None = None
+    """Receives each response with an error status, whose headers the raised error does not keep."""
 
     @property
     def is_read(self) -> bool:

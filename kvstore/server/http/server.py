@@ -124,6 +124,7 @@ class HttpServer:
             wall_ms=wall_ms,
             scheme="https" if config.tls_cert else "http",
             access=access,
+            cluster_secret=config.cluster_secret,
             rates=rates,
             audit=audit,
             tasks=tasks,

@@ -54,9 +54,10 @@ def test_pinned_session_with_weak_changes_is_decoded() -> None:
 
 def test_pinned_session_with_key_names_is_decoded() -> None:
     session = SessionVersions(
-        "v1.x5SDAoi-S04sKtFPLCjHlIMCiL7ISWVIBjGTi8eUgwKIvg6vyE1lKMssx5SDAoi-ziwpBgAAAADHlIMCiL4AAAAAAAAABwV2HF6ZTQAAAAAA"
-        "AAAJ_lu33U5zAAAAAAAAAAo"
+        "v1.x5SDAoi-LFZYWV8js9PHlIMCiL67I5Lr8n-ukMeUgwKIvhxJEI2bd8hPx5SDAoi-9GKGlUdBJgDHlIMCiL47Q8qO3LckiceUg"
+        "wKIvmeMx19ijzVTx5SDAoi-AAAAAAAAAAcFdhxemU0AAAAAAAAACf5bt91OcwAAAAAAAAAK"
     )
+    session.use_encryption_key(bytes(range(32)))
     versions = {key.decode(): session.version_of(key) for key in session.named_keys()}
     assert versions == {"cart/apple": 7, "cart/crème": 9, "visits": 0}
     assert session.waiting_change(b"visits") == 5

@@ -90,6 +90,7 @@ def test_each_side_of_a_partition_lists_its_own_session_and_refuses_the_other(no
         expected = {"split/counter": b"1", "split/put": b"1"}
         assert contents(writer, "split/") == expected
         assert writer.count("split/") == 2
+        assert contents(nodes.session("n1", writer), "split/") == expected
         assert nodes.session("n3", writer).count("unused/") == 0
         with pytest.raises((kvstore.Unavailable, kvstore.ReadFailed)):
             contents(nodes.session("n3", writer), "split/", timeout=1)

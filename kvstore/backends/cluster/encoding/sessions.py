@@ -6,11 +6,13 @@ response is then recorded in the session. kvstore/api/headers/sessions.py define
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
-from kvstore.api.headers.sessions import HEADER, SessionVersions
+from kvstore.api.headers.sessions import HEADER, KEY_HEADER, SessionVersions
 from kvstore.api.paths import KEYS
 from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
 from kvstore.backends.cluster.node_request import Request
@@ -19,14 +21,17 @@ from kvstore.backends.store import CallOptions
 from kvstore.errors import ConditionFailed, KvstoreError
 from kvstore.storage.ballot import parse_version, version_text
 
+_ENCRYPTION_KEY = re.compile("[0-9a-f]{64}")
+
 
 def with_session(session: SessionVersions, request: Request, keys: Sequence[str]) -> Request:
     """Return the request with the minimum key versions that a read-your-writes session requires.
 
-    A plain get, put or delete carries only the minimum version of its own key. The whole session state is sent in three
+    A plain get, put or delete carries only the minimum version of its own key. The whole session state is sent in four
     cases. For an atomic operation or a transaction, the node adds the new versions to the session. If the session is
-    too full to track the key, the node upgrades the request to strong consistency. And if a weak change of the key may
-    still be waiting, the node orders the request after it.
+    too full to track the key, the node upgrades the request to strong consistency. If a weak change of the key may
+    still be waiting, the node orders the request after it. And until the session has the encryption key of its names,
+    the request asks for that key.
     """
     versions = [session.reserve(key.encode()) for key in keys]
     if request.change_id is not None:
@@ -34,18 +39,32 @@ def with_session(session: SessionVersions, request: Request, keys: Sequence[str]
     if not request.path.startswith(KEYS) or versions[0] is None or session.waiting_change(keys[0].encode()):
         return with_state(session, request)
     at_least = max(version_text(versions[0]), request.query.get("at-least", ""))
-    return replace(request, query={**request.query, "at-least": at_least})
+    request = replace(request, query={**request.query, "at-least": at_least})
+    return request if session.encryption_key else with_state(session, request)
 
 
 def with_state(session: SessionVersions, request: Request) -> Request:
-    return replace(request, headers={**request.headers, HEADER: str(session)})
+    headers = {**request.headers, HEADER: str(session), KEY_HEADER: "?"}
+    return replace(request, headers=headers, on_error_response=partial(_take_encryption_key, session))
+
+
+def _take_encryption_key(session: SessionVersions, response: NodeResponse) -> None:
+    if _ENCRYPTION_KEY.fullmatch(text := response.headers.get(KEY_HEADER, "")):
+        session.use_encryption_key(bytes.fromhex(text))
+
+
+def _merge_response(session: SessionVersions, response: NodeResponse) -> None:
+    returned = SessionVersions(response.headers[HEADER])
+    _take_encryption_key(returned, response)
+    _take_encryption_key(session, response)
+    session.merge(returned)
 
 
 def merging(session: SessionVersions, decoder: ResponseDecoder[Result]) -> ResponseDecoder[Result]:
     """Return a decoder that first adds the state in the response to the session."""
 
     def merge_and_decode(response: NodeResponse) -> Result:
-        session.merge(SessionVersions(response.headers[HEADER]))
+        _merge_response(session, response)
         return decoder(response)
 
     return merge_and_decode
@@ -71,7 +90,10 @@ def note_response(session: SessionVersions, keys: Sequence[str], response: NodeR
     A malformed response raises the same errors as a response decoder (see responses.decode_response).
     """
     if HEADER in response.headers:
-        session.merge(SessionVersions(response.headers[HEADER]))
+        _merge_response(session, response)
+        for key in keys:  # The header of an estimate has no names, and neither has that of the previous release.
+            if session.version_of(key.encode()) or session.waiting_change(key.encode()):
+                session.note_name(key.encode())
     else:
         version = response.headers.get("ETag") or response.json()["version"]  # A delete has no ETag.
         session.record(keys[0].encode(), parse_version(version.strip('"')))

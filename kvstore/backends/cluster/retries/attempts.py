@@ -163,6 +163,8 @@ class RequestAttempts:
         return call
 
     def _error_of(self, response: NodeResponse) -> KvstoreError:
+        if self._request.on_error_response is not None:
+            self._request.on_error_response(response)
         if response.status == MISDIRECTED:
             detail = str(problem_fields_of(response)["detail"]).removesuffix(".")
             error = NoNodeReachable(detail, is_lasting=True, connection_problem=PROTOCOL)

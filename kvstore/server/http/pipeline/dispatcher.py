@@ -284,6 +284,8 @@ class Dispatcher:
             response.common_headers = self._common_headers(context.request_id)
             if context.session is not None:
                 response.common_headers += f"{sessions.HEADER}: {context.session}\r\n"
+                if sessions.KEY_HEADER in context.request.headers and (key := context.session.encryption_key):
+                    response.common_headers += f"{sessions.KEY_HEADER}: {key.hex()}\r\n"
             if self._view.is_outside_cluster:  # A TCP load balancer picks another node only for a new connection.
                 response.keep_alive = False
             if response.status not in RETRY_LATER_STATUSES:

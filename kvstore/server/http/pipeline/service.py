@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.model.consistency import Level
@@ -42,6 +42,7 @@ class HttpService:
     """The URL scheme that this node serves: "http" or "https"."""
     access: AccessControl | None
     """The node's access control, or None if authentication is off."""
+    cluster_secret: bytes = field(repr=False)
     rates: RateLimiter | None
     """The counters and rate limits of the access tokens, or None if authentication is off."""
     audit: AuditLog | None

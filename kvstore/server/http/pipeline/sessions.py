@@ -6,16 +6,20 @@ the request has read or written. kvstore/api/headers/sessions.py defines the for
 
 from __future__ import annotations
 
+import hmac
 from collections.abc import Iterable
 from time import monotonic
 
 import msgspec
+from aiohttp import hdrs
 from msgspec.structs import replace
 
 from kvstore.api.headers.sessions import HEADER, SessionVersions
 from kvstore.api.rules.validation import invalid_parameter
+from kvstore.cluster.link.handshake import normalize_secret
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk
+from kvstore.server.http.access.authorization import secret_from_authorization
 from kvstore.server.http.parsing.parameters import parse_field
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import failure_problem
@@ -42,7 +46,24 @@ def attach(context: RequestContext) -> SessionVersions | None:
     """Parse the request's KV-Session header into `context.session`, and return that. Raises BadRequest."""
     if context.session is None and (text := context.request.headers.get(HEADER)) is not None:
         context.session = parse_field(HEADER, SessionVersions, text)
+        context.session.use_encryption_key(_encryption_key(context))
     return context.session
+
+
+def _encryption_key(context: RequestContext) -> bytes:
+    """Return the key that encrypts the names in the request's session. Every node derives it without asking a peer.
+
+    It depends on the request's token, because the client may ask for it, and a browser's user may have a token too.
+    The cluster id alone would not do: it can be guessed, and `GET /livez` shows it.
+    """
+    service, topology = context.service, context.service.view.topology
+    if service.access is not None:
+        secret = secret_from_authorization(context.request.headers.get(hdrs.AUTHORIZATION, "")).encode()
+    elif len(topology.members) == 1:  # A single node has no cluster secret by default, but a random incarnation.
+        secret = "".join(member.incarnation or "" for member in service.view.members).encode()
+    else:
+        secret = normalize_secret(service.cluster_secret)
+    return hmac.digest(secret, f"session names {topology.cluster_id}".encode(), "sha256")
 
 
 async def require_seen(context: RequestContext, key: bytes, *, is_read: bool) -> None:

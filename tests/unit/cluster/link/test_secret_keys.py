@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.api.parsers.text_values import secret
-from kvstore.cluster.link.handshake import _normalize_secret
+from kvstore.cluster.link.handshake import normalize_secret
 
 ENCODINGS = ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"]
 TEXTS = ["0123456789abcdef" * 2, "first line of it\r\nsecond line", "schlüssel für den Cluster", "密钥" * 9, "a🔑" * 9]
@@ -34,7 +34,7 @@ def random_files() -> Iterator[bytes]:
 
 
 def digest_of_keys(files: Iterator[bytes]) -> str:
-    return sha256(" ".join(_normalize_secret(content.strip()).hex() for content in files).encode()).hexdigest()
+    return sha256(" ".join(normalize_secret(content.strip()).hex() for content in files).encode()).hexdigest()
 
 
 def test_keys_are_those_that_release_0_6_0_computed() -> None:
@@ -46,4 +46,4 @@ def test_keys_are_those_that_release_0_6_0_computed() -> None:
 @pytest.mark.parametrize("mark", ["", "\ufeff"])
 def test_encoding_of_the_file_does_not_change_the_key(tmp_path: Path, encoding: str, mark: str) -> None:
     (path := tmp_path / "secret").write_bytes(f"{mark}{TEXTS[0]}\r\n".encode(encoding))
-    assert _normalize_secret(secret(str(path))) == TEXTS[0].encode()
+    assert normalize_secret(secret(str(path))) == TEXTS[0].encode()

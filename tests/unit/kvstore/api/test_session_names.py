@@ -1,4 +1,4 @@
-"""An encoded session has as many key names as fit, and the previous release still reads its versions."""
+"""An encoded session has as many encrypted key names as fit, and the previous release still reads its versions."""
 
 from __future__ import annotations
 
@@ -8,9 +8,16 @@ from hashlib import sha256
 
 import pytest
 
-from kvstore.api.headers.sessions import KEYS_MAX, SessionVersions
+from kvstore.api.headers.sessions import KEYS_MAX, NEW, SessionVersions
 
 VERSION = 1 << 57
+ENCRYPTION_KEY = bytes(range(32))
+
+
+def opened(text: str = NEW, encryption_key: bytes = ENCRYPTION_KEY) -> SessionVersions:
+    session = SessionVersions(text)
+    session.use_encryption_key(encryption_key)
+    return session
 
 
 def entries_as_0_6_0_reads_them(session: SessionVersions) -> dict[bytes, int]:
@@ -19,10 +26,10 @@ def entries_as_0_6_0_reads_them(session: SessionVersions) -> dict[bytes, int]:
 
 @pytest.mark.parametrize(("count", "has_all_names"), [(1, True), (15, True), (60, False), (KEYS_MAX, False)])
 def test_newest_names_fit_beside_all_versions(count: int, has_all_names: bool) -> None:
-    session, keys = SessionVersions(), [sha256(b"%d" % number).hexdigest().encode() for number in range(count)]
+    session, keys = opened(), [sha256(b"%d" % number).hexdigest().encode() for number in range(count)]
     for number, key in enumerate(keys):
         session.record(key, VERSION + number)
-    decoded = SessionVersions(str(session))
+    decoded = opened(str(session))
     named = decoded.named_keys()
     assert len(str(session)) <= 2_400
     assert sorted(entries_as_0_6_0_reads_them(session).values()) == [*range(VERSION, VERSION + count)]
@@ -32,8 +39,24 @@ def test_newest_names_fit_beside_all_versions(count: int, has_all_names: bool) -
 
 
 def test_waiting_change_without_a_name_is_told_from_a_version() -> None:
-    session = SessionVersions()
+    session = opened()
     for number in range(KEYS_MAX // 2):
         session.reserve_change(b"%d" % number)
         session.record_change(b"%d" % number, VERSION + number, is_delivered=number > 0)
-    assert SessionVersions(str(session)).unnamed(VERSION * 3 // 2) == ([], [VERSION])
+    assert opened(str(session)).unnamed(VERSION * 3 // 2) == ([], [VERSION])
+
+
+def test_names_under_another_key_count_as_missing() -> None:
+    session = opened()
+    session.record(b"reset/SECRET", VERSION)
+    other = opened(str(session), bytes(32))
+    assert (other.named_keys(), other.unnamed(VERSION * 3 // 2)) == ([], ([VERSION], []))
+
+
+def test_session_without_the_key_passes_the_names_on_and_adds_none() -> None:
+    session = opened()
+    session.record(b"first", VERSION)
+    continued = SessionVersions(str(session))
+    continued.record(b"second", VERSION + 1)
+    decoded = opened(str(continued))
+    assert (decoded.named_keys(), decoded.version_of(b"second")) == ([b"first"], VERSION + 1)
