@@ -50,15 +50,16 @@ class HttpPageReader:
         texts = {"start": listing.start, "end": listing.end, "reverse": reverse, "delimiter": listing.delimiter}
         parameters = {name: text for name, text in texts.items() if text}
         request = Request("GET", LISTING, query | parameters, _ACCEPT_LARGE if is_large else _ACCEPT)
-        return await self._fetch(request, _received_page_of)
+        return await self._fetch(prefix, request, _received_page_of)
 
     async def count(self, prefix: str, after: str | None) -> PageCount:
         """Return the number of keys in one page, and the key after which to continue."""
         query = query_of(self._options, prefix=prefix or None, after=after)
-        return await self._fetch(Request("GET", COUNT, query, is_open_ended=True), _count_of)
+        return await self._fetch(prefix, Request("GET", COUNT, query, is_open_ended=True), _count_of)
 
-    async def _fetch(self, request: Request, decode: _PageDecoder[Result]) -> Result:
+    async def _fetch(self, prefix: str, request: Request, decode: _PageDecoder[Result]) -> Result:
         """Send the request for a page. With a snapshot, read the page from it, and note its id for the next page."""
+        request = replace(request, outbox_endpoint=self._nodes.recent_changes.endpoint_for_prefix(prefix))
         if (snapshot := self._options.snapshot) is not None:
             query = {**request.query, "snapshot": snapshot.id or "true"}
             request = replace(request, query=query)

@@ -64,6 +64,8 @@ class Request(Struct, frozen=True):
     """The id by which a node recognizes the retry of a weak increment or append. No other node knows that id."""
     has_weak_append: bool = False
     """Whether the request must go to the node that has the client's earlier weak appends (pool/append_node.py)."""
+    outbox_endpoint: str | None = None
+    """The endpoint to try first, because a weak change that the request concerns may still wait there."""
     release_token: Callable[[str, float], Awaitable[bool]] | None = None
     """A function that releases the lock in case an acquire attempt got it but the response was lost.
 

@@ -219,6 +219,10 @@ class HttpStore:
             request = with_change_id(request, options)
             if request.change_id is not None and isinstance(operation, values.Append):
                 request = replace(request, has_weak_append=True)
+            if request.change_id is not None:
+                decoder = self._noting_changes([operation.key], decoder)
+        elif isinstance(operation, values.Delete):
+            request = self._after_changes(request, [operation])
         if "If-Match" not in request.headers:
             return await self._send_in_session([operation.key], request, options, decoder)
         caller = waits.caller()
@@ -230,13 +234,28 @@ class HttpStore:
             self._queue_tickets[caller] = operation.key, error.fields.get("turn", 0)
             raise
 
+    def _noting_changes(self, keys: Sequence[str], decoder: ResponseDecoder[Result]) -> ResponseDecoder[Result]:
+        """Return a decoder that also remembers which node took the weak changes of these keys."""
+
+        def decode(response: NodeResponse) -> Result:
+            self._nodes.recent_changes.note(keys, response.endpoint)
+            return decoder(response)
+
+        return decode
+
+    def _after_changes(self, request: Request, steps: Sequence[object]) -> Request:
+        """Direct a request to the node that recently took a weak change of a key that the request deletes."""
+        deleted = (step.key for step in steps if isinstance(step, values.Delete))
+        endpoint = self._nodes.recent_changes.endpoint_for_keys(deleted)
+        return request if endpoint is None else replace(request, outbox_endpoint=endpoint)
+
     async def txn(
         self, compare: Sequence[values.Compare], steps: Sequence[values.TxnStep], options: CallOptions
     ) -> list[Any]:
         """Run a transaction, which applies all of its operations or none. Return one result per operation."""
         from kvstore.backends.cluster.encoding.operation_bodies import transaction_of  # noqa: PLC0415 - for a fast CLI start
 
-        request = transaction_of(compare, steps, options)
+        request = self._after_changes(transaction_of(compare, steps, options), steps)
         only_reads = request.may_repeat
         keys = [comparison.key for comparison in compare] + [step.key for step in steps]
         request = with_idempotency_key(request, options, generate=self._idempotent and not only_reads)
@@ -269,7 +288,8 @@ class HttpStore:
         is_chosen = options.idempotency_key is not None and not is_generated_key(options.idempotency_key)
         limit = LIST_LIMIT_MAX if is_chosen else None
         query = query_of(options, prefix=prefix or None, all=None if prefix else "true", after=after, limit=limit)
-        request = Request("DELETE", LISTING, query, is_open_ended=limit is None)
+        endpoint = self._nodes.recent_changes.endpoint_for_prefix(prefix)
+        request = Request("DELETE", LISTING, query, is_open_ended=limit is None, outbox_endpoint=endpoint)
         return await self._send_non_atomic(request, options, partial(responses.page_count_of, "deleted"))
 
     async def page(self, prefix: str, after: str | None, limit: int, options: CallOptions) -> values.ListPage:
@@ -324,6 +344,9 @@ class HttpStore:
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with
         # up to 16 MiB of values.
         decoder: ResponseDecoder[BatchResults] = partial(responses.batch_results_of, operations)
+        if request.is_weak and any(issubclass(kind, _CHANGES) for kind in kinds):
+            decoder = self._noting_changes([each.key for each in operations if isinstance(each, _CHANGES)], decoder)
+        request = self._after_changes(request, operations)
         if (session := options.session) is not None:  # Concurrent calls must not take the room that the batch needs.
             session.reserve_all(
                 (each.key.encode(), request.is_weak and isinstance(each, _CHANGES)) for each in operations

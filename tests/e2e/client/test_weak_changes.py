@@ -77,3 +77,24 @@ def test_rate_limit_works_at_a_site_without_a_quorum(tmp_path: Path) -> None:
             assert [limiter.hit(limit) for _ in range(3)] == [True, True, False]
             assert limiter.get_window_stats(limit).remaining == 0
             assert storage.check()
+
+
+@pytest.mark.extended
+def test_listing_and_delete_without_a_session_follow_the_clients_weak_increment(tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path, nodes=5) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as db:
+        deletes = [
+            db.delete,
+            db.delete_prefix,
+            lambda key: db.batch([kvstore.Delete(key)]),
+            lambda key: db.txn([kvstore.Delete(key)]),
+        ]
+        for number in range(20):
+            key = f"cart/{number}/tea"
+            db.incr(key, consistency="weak")
+            assert [entry.key for entry in db.list(f"cart/{number}/", consistency="weak")] == [key]
+            assert db.count(f"cart/{number}/") == 1
+            db.incr(key, consistency="weak")
+            deletes[number % len(deletes)](key)
+        for endpoint in cluster.endpoints:  # A strong count waits for the delivery of its node's changes.
+            with kvstore.connect(endpoint, timeout=30) as one_node:
+                assert one_node.count("cart/") == 0

@@ -22,6 +22,7 @@ from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.append_node import AppendNode
 from kvstore.backends.cluster.pool.keyless_writes import KeylessWrites
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
+from kvstore.backends.cluster.pool.recent_changes import RecentChanges
 from kvstore.backends.cluster.pool.request_ids import RequestIds
 from kvstore.backends.cluster.transport.blocking import BlockingTransport
 from kvstore.backends.cluster.transport.connections import Connections
@@ -181,6 +182,7 @@ class NodePool:
         self._open_loop = None
         self._spread_number = random.Random().getrandbits(32)
         self.append_node = AppendNode(self.fetch_overview)
+        self.recent_changes = RecentChanges()
         self._router = self._new_router()
 
     def _new_router(self) -> Router | None:

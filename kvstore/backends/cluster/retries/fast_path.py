@@ -41,7 +41,7 @@ def choose_target(
             return None
         route = pool.route_of(request, may_wait=False)
         deadline_s = pool.now_s() + policy.timeout_s - ATTEMPT_S_MIN
-    endpoint = policy.append_endpoint or pool.first_endpoint(route, request.stays_near)
+    endpoint = policy.append_endpoint or policy.outbox_endpoint or pool.first_endpoint(route, request.stays_near)
     if not _may_send_unchecked(policy, endpoint, keys) or policy.remaining_s() < TIMEOUT_S_MIN:
         return None
     return endpoint, deadline_s

@@ -80,6 +80,7 @@ class NodeChoice:
         first = self._policy.append_endpoint
         if first is not None and self._policy.stays_at_append_endpoint:
             return [first]
+        first = first or self._policy.outbox_endpoint
         return list(self._pool.endpoints_in_order(self._route, self._policy.request.stays_near, first))
 
 

@@ -112,6 +112,10 @@ class RetryPolicy:
         """
         self.only_endpoint: str | None = None
         """The endpoint that may have received a write with a change id."""
+        self.outbox_endpoint = request.outbox_endpoint
+        """Request.outbox_endpoint, unless the client no longer uses that endpoint."""
+        if self.outbox_endpoint is not None and self.outbox_endpoint not in pool.node_endpoints:
+            self.outbox_endpoint = None
         self.append_endpoint: str | None = None
         """For a weak append, the endpoint that has the client's earlier ones."""
         self.stays_at_append_endpoint = False
