@@ -19,12 +19,15 @@ from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.link.handshake import normalize_secret
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.server.http.access.authorization import secret_from_authorization
 from kvstore.server.http.parsing.parameters import parse_field
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import failure_problem
 from kvstore.storage.ballot import parse_version
 
+READS_AT_ONCE = 32
+"""The limit on one request's concurrent reads of its session's keys, each of which fetches a value."""
 DELIVERY_SHARE = 0.7
 """The fraction of its timeout that a request waits for a weak change of its session. It needs the rest for itself."""
 
@@ -90,18 +93,25 @@ async def follow_changes(
     if (session := attach(context)) is None:
         return
     deliveries, timeout_s, began_s = context.service.cluster.deliveries, context.params.timeout_s, monotonic()
-    for key in keys:
-        change = session.waiting_change(key)
-        if not change or (uses_outbox and deliveries.is_waiting_here(key, change)):
-            continue
-        context.exclude_from_latency()
-        version = await deliveries.wait(key, change, timeout_s * DELIVERY_SHARE - (monotonic() - began_s))
+    changes = {
+        key: change
+        for key in keys
+        if (change := session.waiting_change(key)) and not (uses_outbox and deliveries.is_waiting_here(key, change))
+    }
+    if not changes:
+        return
+
+    async def follow(key: bytes) -> None:
+        version = await deliveries.wait(key, changes[key], timeout_s * DELIVERY_SHARE - (monotonic() - began_s))
         if not isinstance(version, int):
             raise failure_problem(version, verb)
         session.record(key, version)
-        session.record_change(key, change, is_delivered=True)
-        left_s = max(timeout_s - (monotonic() - began_s), timeout_s * (1 - DELIVERY_SHARE))
-        context.params = replace(context.params, timeout_s=left_s)
+        session.record_change(key, changes[key], is_delivered=True)
+
+    context.exclude_from_latency()
+    await for_each_concurrently(changes, follow, min(len(changes), READS_AT_ONCE))
+    left_s = max(timeout_s - (monotonic() - began_s), timeout_s * (1 - DELIVERY_SHARE))
+    context.params = replace(context.params, timeout_s=left_s)
 
 
 def record_read(session: SessionVersions, key: bytes, found: ReadOk) -> None:

@@ -31,8 +31,6 @@ from kvstore.server.member.cluster_operations import await_outcome
 from kvstore.storage.ballot import ballot_of
 from kvstore.storage.ranges import KeyRange
 
-READS_AT_ONCE = 32
-"""The limit on the concurrent reads before a strong page, each of which fetches a value."""
 NEEDS_ALL = (
     "a listing must read all replicas, because its session is too large to name its keys; "
     "get the keys one by one, or start a new session"
@@ -97,8 +95,8 @@ async def _wait_until_committed(
 ) -> None:
     """Wait until strong reads return these versions, so that every later strong page or snapshot does too."""
     service, needed = context.service, context.params.reads_needed
-    for start in range(0, len(versions), READS_AT_ONCE):
-        chunk = versions[start : start + READS_AT_ONCE]
+    for start in range(0, len(versions), sessions.READS_AT_ONCE):
+        chunk = versions[start : start + sessions.READS_AT_ONCE]
         reads = [ReadRequest(key, Level.STRONG, needed, left_s(), at_least=version) for key, version in chunk]
         outcomes = await asyncio.gather(*(await_outcome(service.cluster.begin_read, read) for read in reads))
         for read, outcome in zip(reads, outcomes, strict=True):
