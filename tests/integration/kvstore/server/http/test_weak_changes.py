@@ -26,6 +26,7 @@ def cut_off_node(node_without_quorum: HttpNode) -> HttpNode:
     """Return a node that serves weak requests without its peers, as it does after a restart on its own data."""
     node_without_quorum.cluster.health.trusts_own_data = True
     node_without_quorum.cluster.health.awaits_first_check = False
+    node_without_quorum.cluster.policies._saved = b""  # Such a node has a copy of the policy table.
     return node_without_quorum
 
 
