@@ -50,6 +50,8 @@ STREAMS = ("watch", "mirror", "observer", "election.observe")
 """The operations whose names start with one of these words have no consistency level."""
 STRONG_BY_DEFAULT = ("incr", "append")
 """These operations ignore the client's default level."""
+POLICY_CHANGES = ("set_policy", "update_policy")
+"""These operations are always strong. Their argument `consistency` is a setting of the policy."""
 
 
 @dataclass
@@ -150,8 +152,8 @@ def _local_method(method: Callable[..., Any], operation: str) -> Callable[..., A
 
 
 def _measured_method(method: Callable[..., Any], operation: str) -> Callable[..., Any]:
-    parameters = inspect.signature(method).parameters
-    fixed_level = "none" if operation.startswith(STREAMS) else None if "consistency" in parameters else "strong"
+    has_level = "consistency" in inspect.signature(method).parameters and operation not in POLICY_CHANGES
+    fixed_level = "none" if operation.startswith(STREAMS) else None if has_level else "strong"
 
     @wraps(method)
     def call_method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
