@@ -87,7 +87,7 @@ def test_every_expected_section_has_a_python_example() -> None:
         "Read and write", "Use asyncio", "Conditional writes", "Work with many keys", "Handle errors",
         "Open a file", "Atomic operations", "Transactions", "Retry a write safely", "Sessions", "Locks",
         "Losing a lock", "Semaphores", "Elections", "Votes", "Watch from Python", "Strong", "Weak", "Eventual",
-        "JSON values", "Register a key", "History from Python", "Change data at several sites",
+        "JSON values", "Register a key", "History from Python", "Bounded staleness",
         "Namespaces",
         "Start during an outage",
     }  # fmt: skip

@@ -502,13 +502,17 @@ def test_invalid_update_changes_no_setting(db, prefix, settings):
 
 
 def test_every_policy_setting_survives_set_update_list_and_copy(db, address, prefix, tmp_path):
-    def settings_of(*policies: Policy) -> list[dict[str, float]]:
+    def settings_of(*policies: Policy) -> list[dict[str, float | str]]:
         return [{setting.name: getattr(policy, setting.name) for setting in SETTINGS} for policy in policies]
 
-    expected = {setting.name: 100 + index for index, setting in enumerate(SETTINGS)}
+    choices = {
+        setting.name: setting.choices if setting.unit == "choice" else (100 + index, 200 + index)
+        for index, setting in enumerate(SETTINGS)
+    }
+    expected = {name: values[0] for name, values in choices.items()}
     assert settings_of(db.set_policy(prefix, **expected)) == [expected]
-    for name in [setting.name for setting in SETTINGS]:
-        expected[name] += 100
+    for name, values in choices.items():
+        expected[name] = values[1]
         assert settings_of(db.update_policy(prefix, **{name: expected[name]}), *db.policies()) == [expected] * 2
     target, cli = f"file:{tmp_path}/copy.db", Cli([], {"XDG_STATE_HOME": str(tmp_path / "state")})
     assert cli("copy", address, target, "--prefix", prefix, "--policies").code == 0

@@ -70,9 +70,10 @@ def test_history_and_policies_outside_stay_hidden(db, key):
     app = db.namespace(f"{key}app/")
     try:
         db.set_policy(key, keep_versions=5, keys_max=3)
-    except kvstore.Unsupported:
-        with pytest.raises(kvstore.Unsupported):
-            app.policies()
+    except kvstore.Unsupported:  # An engine such as etcd stores only the consistency settings.
+        db.set_policy(key, consistency="strong")
+        assert app.policies() == []
+        assert db.remove_policy(key)
         return
     db.put_many({f"{key}app/": "1", f"{key}app/a": "1", f"{key}b": "1"})
     with pytest.raises(kvstore.QuotaExceeded) as caught:
