@@ -38,9 +38,12 @@ class KvstoreUser(User):
     """A Locust user with its own kvstore client, whose calls appear in Locust's statistics.
 
     The type of each entry is the operation, such as `get` or `lock.acquire`, and its name is the consistency level at
-    which the call ran. A missing key, `ConditionFailed` and `LockHeld` count as successes. Other errors count as
-    failures, grouped by error code. All errors are raised as in an application. If the scenario does not catch a
-    `KvstoreError` that counts as a failure, the task ends, and the user continues with its next task.
+    which the call ran. The name also has the `r`, `w` or bound that the call named, as in `weak r=all` and
+    `bounded max_staleness=2s`.
+
+    A missing key, `ConditionFailed` and `LockHeld` count as successes. Other errors count as failures, grouped by error
+    code. All errors are raised as in an application. If the scenario does not catch a `KvstoreError` that counts as a
+    failure, the task ends, and the user continues with its next task.
 
     A listing counts once, when it ends or is dropped. A batch fails if one of its operations does. Waiting for an event
     and reading a mirror count only if they fail. The name is `none` for watches, mirrors and observers, and `default`
@@ -93,7 +96,7 @@ class KvstoreUser(User):
                 error.__class__ = _ending_the_task(kind)
         self.environment.events.request.fire(
             request_type=call.operation,
-            name=call.level,
+            name=call.name,
             response_time=call.seconds * 1000,
             response_length=call.response_bytes,
             exception=failure,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Generator, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache, wraps
@@ -17,6 +17,8 @@ from time import perf_counter
 from typing import Any, cast
 
 import kvstore
+from kvstore.api.parsers.durations import duration_text
+from kvstore.backends.arguments import to_seconds
 from kvstore.backends.cluster.encoding.responses import receipt_of
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
@@ -61,10 +63,17 @@ class Call:
     operation: str
     level: str | None = None
     """The consistency level. It is "none" for a stream, and "default" if neither the call nor a response names it."""
+    options: tuple[str, ...] = ()
+    """The `r`, `w` and `max_staleness` that the call named, such as "r=all"."""
     seconds: float = 0.0
     response_bytes: int = 0
     failure: Exception | None = None
     """The error that the call raised, or that a batch returned, unless it is a failed condition or a held lock."""
+
+    @property
+    def name(self) -> str:
+        """The name of the call's row in a report, such as "weak r=all"."""
+        return " ".join((self.level or "none", *self.options))
 
 
 Report = Callable[[Call], None]
@@ -100,7 +109,7 @@ def _observe_responses(nodes: Nodes) -> None:
         finally:
             if receipt is not None and receipt.level:
                 call.level = receipt.level
-                if requested is None:
+                if requested is None and receipt.level != "bounded":
                     default_levels[call.operation] = receipt.level
             elif call.level is None:
                 call.level = requested or default_levels.get(call.operation, "default")
@@ -157,9 +166,11 @@ def _measured_method(method: Callable[..., Any], operation: str) -> Callable[...
 
     @wraps(method)
     def call_method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        call = Call(operation)
+        call = Call(operation, options=() if fixed_level == "none" else tuple(_named_options(kwargs)))
 
         def finish() -> None:
+            if kwargs.get("max_staleness") is not None:
+                call.level = "bounded"
             call.level = fixed_level or call.level or _requested_level(self.wrapped, operation, kwargs)
             self.report(call)
 
@@ -177,6 +188,13 @@ def _measured_method(method: Callable[..., Any], operation: str) -> Callable[...
         return self if result is self.wrapped else _wrap(result, self.report)
 
     return call_method
+
+
+def _named_options(kwargs: dict[str, Any]) -> Iterator[str]:
+    yield from (f"{name}={kwargs[name]}" for name in ("r", "w") if kwargs.get(name) is not None)
+    if (bound := kwargs.get("max_staleness")) is not None:
+        with suppress(kvstore.BadRequest, TypeError):  # The call itself reports an invalid bound.
+            yield f"max_staleness={duration_text(to_seconds('max_staleness', bound))}"
 
 
 def _measured_items(items: Generator[Any, Any, Any], call: Call, finish: Callable[[], None]) -> Iterator[Any]:

@@ -83,6 +83,11 @@ class EveryCall(KvstoreUser):
         session.put("s", "1")
         session.update("s", lambda _: "2")
         expect("put eventual", "update strong")
+        client.put("k", "4", w="all")
+        client.get("k", r=1)
+        client.get("k", max_staleness=2)
+        client.get("k", max_staleness="2000ms")
+        expect("put weak,w=all", "get weak,r=1", "get bounded,max_staleness=2s", "get bounded,max_staleness=2s")
 
     def many_keys(self, client):
         client.put_many({f"m/{number}": "v" for number in range(120)}, consistency="strong")

@@ -103,7 +103,7 @@ def test_each_call_is_counted_once_under_its_operation_and_level(variables, tmp_
     for path in tmp_path.glob("record-*"):
         for entry, count in json.loads(path.read_text()).items():
             operation, level, *code = entry.split()
-            calls[operation, level] += count
+            calls[operation, level.replace(",", " ")] += count
             if code:
                 failures[f"{operation} {level}: CallFailed('{code[0]}')"] += count
     stats = json.loads((tmp_path / "stats.json").read_text())
