@@ -20,9 +20,9 @@ class Progress(ABC):
         self.total = total
         self._show_count()
 
-    def advance(self) -> None:
-        """Count one more item as done."""
-        self.done += 1
+    def advance(self, count: int = 1) -> None:
+        """Count more items as done."""
+        self.done += count
         self._show_count()
 
     def _show_count(self) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import gevent
+import msgspec
 from locust import LoadTestShape, events
 from locust.env import Environment
 from locust.runners import MasterRunner, WorkerRunner
@@ -24,9 +25,11 @@ from kvstore.client.stores import member_addresses
 from kvstore.loadtest.generator_lag import LagMeter, bottleneck_warning
 from kvstore.loadtest.node_selector import NodeSelector
 from kvstore.loadtest.profiles import DEFAULT_USERS, PROFILES
+from kvstore.loadtest.request_names import MIX_KEYS, MIX_VALUE_BYTES, WORKLOAD_USER
 from kvstore.loadtest.thresholds import DEFAULT_FILE, RequestStats, Thresholds, check_thresholds, load_thresholds
 from kvstore.loadtest.verdict import LoadTestVerdict, VerifierResult, print_verdict
 from kvstore.loadtest.verifier import BackgroundVerifier
+from kvstore.loadtest.workload import OperationChooser, Workload
 from kvstore.tools.local.node_process import die_with_parent_hook
 
 DEFAULT_NODES = "http://127.0.0.1:7001,http://127.0.0.1:7002,http://127.0.0.1:7003"
@@ -45,20 +48,26 @@ OPTIONS: dict[str, tuple[Any, str]] = {
     "client-share": (0.5, "The fraction of users, 0 to 1, that use the Python client. The others send plain HTTP."),
     "no-judge": (False, "Only measure. Do not check consistency with `kvstore verify` during the load."),
     "check-everything": (False, "Also check votes, histories and convergence. This leaves votes and changes policies."),
-    "keys": (1000, "The number of keys that each kind of user reads and writes."),
+    "keys": (MIX_KEYS, "The number of keys that each kind of user reads and writes."),
     "counters": (4, "The number of hot keys that users increment."),
     "locks": (4, "The number of locks that users compete for."),
-    "value-bytes": (255, "The size of each value in bytes."),
+    "value-bytes": (MIX_VALUE_BYTES, "The size of each value in bytes."),
     "key-prefix": ("load/", "The prefix of every key and lock name."),
     "thresholds": (str(DEFAULT_FILE), "The TOML file with the latency and failure limits."),
     "threshold-profile": ("", f"The shape of the load ({', '.join(PROFILES)}). It also selects the thresholds."),
+    "described-workload": ("", "The workload, as JSON. `kvstore loadtest` sets it, and loads its keys."),
     "verdict": ("", "A file to write the verdict to, as JSON."),
 }
 """The default and help text of each option. Each has an environment variable too, such as LOADTEST_VALUE_BYTES."""
 IS_TARGET_FIXED = "LOADTEST_FIXED_TARGET" in os.environ
 """True under `kvstore loadtest`, which must know where the keys are in order to remove them."""
-FIXED_OPTIONS = ("nodes", "key_prefix", "check_everything", "thresholds", "verdict")
+FIXED_OPTIONS = ("nodes", "described_workload", "key_prefix", "check_everything", "thresholds", "verdict")
 """The options that Locust's web page then cannot change."""
+HIDDEN_OPTIONS = {
+    *(FIXED_OPTIONS if IS_TARGET_FIXED else ("described_workload",)),
+    *(("keys", "value_bytes", "counters", "locks") if "LOADTEST_DESCRIBED_WORKLOAD" in os.environ else ()),
+}
+"""The options that the web page does not show, because a change would have no effect."""
 LAG_FIELD = "kvstore_lag"
 CREDENTIAL_OPTIONS = ("token_file", "ca", "cert", "key")
 """The options that name credential files. They mean the same as in the `kvstore` command."""
@@ -131,9 +140,21 @@ class LoadTest:
         )
 
     @property
-    def value(self) -> bytes:
-        """The value that the users write."""
-        return b"x" * int(self.options.value_bytes)
+    def workload(self) -> Workload | None:
+        """The workload from the options, or None for the default mix. A worker knows it once the test has started."""
+        text = self.options.described_workload
+        return msgspec.json.decode(text, type=Workload) if text else None
+
+    @cached_property
+    def chooser(self) -> OperationChooser:
+        """The chooser of the workload's requests, which the users of this process share."""
+        assert self.workload is not None
+        return OperationChooser(self.workload, self.loaded_prefix)
+
+    @property
+    def loaded_prefix(self) -> str:
+        """The prefix of the keys that are read and written. `kvstore loadtest` loads them once for all its tests."""
+        return str(self.options.key_prefix) if IS_TARGET_FIXED else self.prefix
 
     @property
     def is_worker(self) -> bool:
@@ -267,7 +288,7 @@ def add_options(parser: Any) -> None:
     for name, (default, text) in OPTIONS.items():
         settings = {"action": "store_true"} if default is False else {"type": type(default), "default": default}
         field = name.replace("-", "_")
-        is_shown = not (IS_TARGET_FIXED and field in FIXED_OPTIONS)
+        is_shown = field not in HIDDEN_OPTIONS
         variable = f"LOADTEST_{field.upper()}"
         parser.add_argument(f"--{name}", env_var=variable, help=text, include_in_web_ui=is_shown, **settings)
     for name in CREDENTIAL_OPTIONS:
@@ -281,6 +302,10 @@ def prepare(environment: Environment, **_: Any) -> None:
     global _current_test  # noqa: PLW0603 - Locust has one environment a process
     _current_test = test = LoadTest.for_environment(environment)
     if not test.is_worker:
+        is_described = test.workload is not None
+        environment.user_classes[:] = [
+            user for user in environment.user_classes if (user.__name__ == WORKLOAD_USER) == is_described
+        ]
         if not 0 <= test.options.client_share <= 1:
             sys.exit(f"--client-share must be between 0 and 1, not {test.options.client_share}")
         try:

@@ -22,6 +22,7 @@ from kvstore.backends.credentials import Credentials
 from kvstore.loadtest.fresh_cluster import LoadCluster, start_process
 from kvstore.loadtest.own_keys import Target
 from kvstore.loadtest.verdict import LoadTestVerdict, read_verdict
+from kvstore.loadtest.workload import Workload
 from kvstore.tools.local.cluster import HOST, ClusterFailed, is_free, plain_environment
 from kvstore.tools.progress import Progress
 
@@ -57,6 +58,8 @@ class LocustPlan:
     listen: HostPort | None
     workers: int
     arguments: Sequence[str]
+    workload: Workload | None = None
+    """None selects the default mix."""
 
 
 def run_locust(plan: LocustPlan, progress: Progress, cluster: LoadCluster | None) -> LoadTestVerdict:
@@ -104,7 +107,7 @@ def run_worker(master: HostPort, processes: int, credentials: Credentials) -> in
 def _environment(credentials: Credentials) -> dict[str, str]:
     inherited = plain_environment().items()
     own = {name: value for name, value in inherited if not name.startswith(("LOCUST_", "LOADTEST_"))}
-    return own | credentials.as_environment()
+    return own | credentials.as_environment() | {"LOADTEST_FIXED_TARGET": "true"}
 
 
 def _start(plan: LocustPlan, is_temporary: bool) -> subprocess.Popen[bytes]:
@@ -118,8 +121,10 @@ def _start(plan: LocustPlan, is_temporary: bool) -> subprocess.Popen[bytes]:
     environment = _environment(plan.target.credentials) | {
         "LOADTEST_NODES": ",".join(plan.target.addresses),  # An address may contain a password.
         "LOADTEST_KEY_PREFIX": plan.target.prefix,
-        "LOADTEST_FIXED_TARGET": "true",
     }
+    if plan.workload is not None:  # Locust passes its options on to the workers.
+        environment["LOADTEST_DESCRIBED_WORKLOAD"] = msgspec.json.encode(plan.workload).decode()
+        environment["LOADTEST_CLIENT_SHARE"] = "0"
     with (report_dir / "locust.log").open("wb") as log:
         return start_process([*command, *plan.arguments], log, cwd=report_dir, env=environment)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -14,8 +15,8 @@ from kvstore.values import Delete
 
 PROBE_TTL_S = 60
 """The probe's key expires by itself if the check fails halfway."""
-REMOVAL_TIMEOUT_S = 30.0
-"""The time for each request, which may reach a cluster that is still working off the load."""
+BULK_TIMEOUT_S = 30.0
+"""The time for each request that loads or removes keys. The cluster may be working off a backlog."""
 REMOVAL_BATCH = 500
 
 
@@ -42,10 +43,10 @@ async def check_access(target: Target, *, needs_locks: bool = True) -> None:
         await client.put(key, b"", consistency="weak", ttl=PROBE_TTL_S)  # A prefix with history refuses this.
 
 
-async def remove_keys(target: Target) -> int:
+async def remove_keys(target: Target, show_count: Callable[[int], None]) -> int:
     """Delete the keys of the run, and return how many there were. Raises KvstoreError."""
-    async with target.client(REMOVAL_TIMEOUT_S) as client:
-        count = await client.delete_prefix(target.prefix)
+    async with target.client(BULK_TIMEOUT_S) as client:
+        count = await client.delete_prefix(target.prefix, progress=show_count)
         # Only a read of all replicas sees every weak write. While one is down, the writes that it alone has remain.
         with suppress(KvstoreError):
             listing = client.list(target.prefix, consistency="weak", r="all", timeout=TIMEOUT_S)

@@ -10,6 +10,8 @@ from msgspec import Struct
 
 LEVELS = ("eventual", "weak", "strong")
 """The consistency levels from weakest to strongest. Each level includes the guarantees of the levels before it."""
+SERVED_LEVELS = ("eventual", "weak", "bounded", "strong")
+"""The levels in receipts, in the same order. Only a read with a bound on staleness is served as `bounded`."""
 CONFLICTS = (409, 412)
 RETRY_LATER = (429, 503)
 OUTCOME_TEXTS = {"not-applied": "not applied", "unknown": "a write may have been applied", "none": "nothing to apply"}
@@ -78,11 +80,6 @@ def failure_name(response: LoadResponse, method: str) -> str:
     return f"{response.status} {code}".strip() + (f": {details}" if details else "")
 
 
-def requested_level(name: str) -> str:
-    """Return the consistency level in a request name, such as `strong` for `GET /v1/kv [strong]`."""
-    return name.partition("[")[2].partition("]")[0]
-
-
 def receipt_level_error(response: LoadResponse, requested: str) -> str | None:
     """Return an error message if the KV-Receipt header is missing or reports a weaker level than requested."""
     receipt = response.headers.get("kv-receipt", "")
@@ -94,6 +91,6 @@ def receipt_level_error(response: LoadResponse, requested: str) -> str | None:
 
 def level_error(given: str, requested: str) -> str | None:
     """Return an error message if the given consistency level is weaker than the requested level, or else None."""
-    if given not in LEVELS or LEVELS.index(given) < LEVELS.index(requested):
+    if given not in SERVED_LEVELS or SERVED_LEVELS.index(given) < SERVED_LEVELS.index(requested):
         return f"consistency level too weak: requested {requested}, but got {given}"
     return None

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct, field
 
 from kvstore.api.parsers.text_files import read_toml
 from kvstore.loadtest.profiles import PROFILES
-from kvstore.loadtest.request_names import REQUESTS_BY_USER, is_sent_by
+from kvstore.loadtest.request_names import MISSING, REQUESTS_BY_USER, general_names, is_sent_by, is_workload_request
 
 DEFAULT_FILE = Path(__file__).with_name("thresholds.toml")
 
@@ -46,8 +46,11 @@ class Thresholds(ThresholdSection, forbid_unknown_fields=True):
         """
         section = self.profiles.get(profile, ThresholdSection())
         merged: dict[str, Any] = {}
-        for limits in filter(None, (self.any, self.requests.get(name), section.any, section.requests.get(name))):
-            merged |= msgspec.to_builtins(limits)
+        for part in (self, section):
+            for limits in filter(None, (part.any, *map(part.requests.get, general_names(name)))):
+                merged |= msgspec.to_builtins(limits)
+        if name.endswith(MISSING):  # These reads count towards the minimum of the request's own row.
+            merged.pop("requests_min", None)
         return RequestLimits(**merged)
 
     def required_requests(self, profile: str, users: Iterable[str] = REQUESTS_BY_USER) -> list[str]:
@@ -100,7 +103,7 @@ def load_thresholds(path: Path, profile: str = "", users: Iterable[str] = REQUES
         raise ValueError(f"Invalid thresholds file {path}: {error}") from error
     sections = (thresholds, *thresholds.profiles.values())
     for name in itertools.chain.from_iterable(section.requests for section in sections):
-        if not is_sent_by(name, users):
+        if not is_sent_by(name, users) and not is_workload_request(name):
             raise ValueError(f'Unknown request "{name}" in {path}: no user sends it. {_suggestion(name)}')
     if profile and profile not in {*PROFILES, *thresholds.profiles}:
         known = ", ".join(dict.fromkeys([*PROFILES, *thresholds.profiles]))
@@ -124,12 +127,13 @@ def check_thresholds(
     for name in dict.fromkeys([*by_name, *thresholds.required_requests(profile, users)]):
         limits = thresholds.limits_for(name, profile)
         stats = by_name.get(name) or RequestStats(name)
-        rows.append(ThresholdResult(stats, limits, _exceeded_limits(stats, limits)))
+        missing = by_name.get(name + MISSING) or RequestStats(name)
+        rows.append(ThresholdResult(stats, limits, _exceeded_limits(stats, limits, missing.requests)))
     return rows
 
 
-def _exceeded_limits(stats: RequestStats, limits: RequestLimits) -> list[str]:
-    broken = ["requests_min"] if stats.requests < (limits.requests_min or 0) else []
+def _exceeded_limits(stats: RequestStats, limits: RequestLimits, missing_reads: int) -> list[str]:
+    broken = ["requests_min"] if stats.requests + missing_reads < (limits.requests_min or 0) else []
     for name, value in (("failures_max", stats.failure_share), ("p95_ms", stats.p95_ms), ("p99_ms", stats.p99_ms)):
         limit = getattr(limits, name)
         if limit is not None and value > limit:

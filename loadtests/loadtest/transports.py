@@ -3,8 +3,8 @@
 Against a cluster, --client-share divides the users between the two transports. An engine or a file needs the client.
 
 Both transports report a request under the same name (see request_names.py), so reports can be compared and the same
-thresholds apply. Conflicts get their own row and are not failures. A missing key or a lost lease is not a failure
-either.
+thresholds apply. Conflicts and reads of missing keys get their own rows, and are not failures. A lost lease is not a
+failure either.
 """
 
 from __future__ import annotations
@@ -12,21 +12,23 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
-from typing import Any, Protocol, cast
-from urllib.parse import quote
+from functools import cache, partial
+from typing import Any, Protocol
+from urllib.parse import quote, urlencode
 
 import gevent
+import msgspec
 from locust.contrib.fasthttp import FastHttpSession
 from locust.exception import CatchResponseError
 
 from kvstore.backends.arguments import normalize_operation
-from kvstore.backends.cluster.encoding.requests import JSON, request_of
-from kvstore.backends.store import CallOptions
+from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_of
+from kvstore.backends.store import CallOptions, ListOptions
 from kvstore.client.stores import store_for_address
 from kvstore.client.sync.background_loop import BackgroundLoop
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost
 from kvstore.loadtest.load_test import LoadTest
+from kvstore.loadtest.request_names import MISSING, call_options, requested_level
 from kvstore.loadtest.responses import (
     OUTCOME_TEXTS,
     RETRY_LATER,
@@ -34,9 +36,8 @@ from kvstore.loadtest.responses import (
     failure_name,
     level_error,
     receipt_level_error,
-    requested_level,
 )
-from kvstore.values import Consistency, Delete, Get, LockLease, Put, Value
+from kvstore.values import Delete, Get, LockLease, Put, Value
 
 BACK_OFF_S_MAX = 5.0
 VersionedValue = tuple[bytes, str | None]
@@ -48,13 +49,14 @@ class UserTransport(Protocol):
     """Sends the requests of one simulated user and records them in Locust's statistics.
 
     `name` is the request's name in the report, in the form `METHOD ROUTE [LEVEL]`. A failed request is recorded and
-    returns None.
+    returns None or False. list() returns keys, and scan() returns keys and values from the key `start` on.
     """
 
     def get(self, name: str, key: str) -> VersionedValue | None: ...
-    def put(self, name: str, put: Put) -> None: ...
+    def put(self, name: str, put: Put) -> bool: ...
     def delete(self, name: str, key: str) -> None: ...
     def list(self, name: str, prefix: str, limit: int) -> None: ...
+    def scan(self, name: str, prefix: str, start: str, limit: int) -> None: ...
     def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> LockLease | None: ...
     def renew(self, name: str, lease: LockLease) -> None: ...
     def release(self, name: str, lease: LockLease) -> None: ...
@@ -75,14 +77,19 @@ class HttpTransport:
             return response.body, response.version
         return NOT_FOUND if response.status == 404 else None
 
-    def put(self, name: str, put: Put) -> None:
-        self._send_for_key(name, put.key, data=put.value, headers=request_of(put, CallOptions()).headers)
+    def put(self, name: str, put: Put) -> bool:
+        headers = request_of(put, CallOptions()).headers
+        return self._send_for_key(name, put.key, data=put.value, headers=headers).status == 200
 
     def delete(self, name: str, key: str) -> None:
         self._send_for_key(name, key)
 
     def list(self, name: str, prefix: str, limit: int) -> None:
-        self._send(name, f"/v1/kv?prefix={_escaped(prefix)}&limit={limit}&consistency={requested_level(name)}")
+        self._send(name, f"/v1/kv?prefix={_escaped(prefix)}&limit={limit}&{_query(name)}")
+
+    def scan(self, name: str, prefix: str, start: str, limit: int) -> None:
+        bounds = f"prefix={_escaped(prefix)}&start={_escaped(start)}&limit={limit}"
+        self._send(name, f"/v1/kv?{bounds}&values=true&{_query(name)}")
 
     def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> LockLease | None:
         body = json.dumps({"owner": owner, "ttl": f"{ttl_s}s", "wait": f"{wait_s}s"}).encode()
@@ -104,7 +111,7 @@ class HttpTransport:
         """Do nothing, because Locust owns the HTTP session."""
 
     def _send_for_key(self, name: str, key: str, **options: Any) -> LoadResponse:
-        return self._send(name, f"/v1/kv/{_escaped(key)}?consistency={requested_level(name)}", **options)
+        return self._send(name, f"/v1/kv/{_escaped(key)}?{_query(name)}", **options)
 
     def _send(
         self,
@@ -135,6 +142,8 @@ class HttpTransport:
                 response.content or b"",
                 getattr(response, "error", None) or response.request_meta["exception"],
             )
+            if result.status == 404 and 404 in expected:
+                response.request_meta["name"] = report_name + MISSING
             if result.is_conflict:
                 response.request_meta["name"] = f"{report_name}: {result.status}"
                 response.success()
@@ -164,20 +173,24 @@ class ClientTransport:
 
     def get(self, name: str, key: str) -> VersionedValue | None:
         async def read() -> Value | VersionedValue:
-            found = await self._store.read(Get(key), _call_options(name))
+            found = await self._store.read(Get(key), call_options(name))
             return NOT_FOUND if found is None else found
 
         found = self._call(name, read)
         return (found.value, found.version) if isinstance(found, Value) else found
 
-    def put(self, name: str, put: Put) -> None:
-        self._call(name, partial(self._store.write, normalize_operation(put), _call_options(name)))
+    def put(self, name: str, put: Put) -> bool:
+        return self._call(name, partial(self._store.write, normalize_operation(put), call_options(name))) is not None
 
     def delete(self, name: str, key: str) -> None:
-        self._call(name, partial(self._store.write, Delete(key), _call_options(name)))
+        self._call(name, partial(self._store.write, Delete(key), call_options(name)))
 
     def list(self, name: str, prefix: str, limit: int) -> None:
-        self._call(name, partial(self._store.page, prefix, None, limit, _call_options(name)))
+        self._call(name, partial(self._store.page, prefix, None, limit, call_options(name)))
+
+    def scan(self, name: str, prefix: str, start: str, limit: int) -> None:
+        options = msgspec.structs.replace(call_options(name), listing=ListOptions(start=start), with_values=True)
+        self._call(name, partial(self._store.page, prefix, None, limit, options))
 
     def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> LockLease | None:
         acquire = partial(self._store.acquire, lock, owner=owner, ttl_s=ttl_s, wait_s=wait_s, permits=1, timeout_s=None)
@@ -200,6 +213,8 @@ class ClientTransport:
         failure = None
         try:
             result = self._loop.run(partial(self._open_and_call, call))
+            if result is NOT_FOUND:
+                report_name += MISSING
             level = getattr(getattr(result, "receipt", None), "level", None)
             if level is not None and (problem := level_error(level, requested_level(name))):
                 failure = CatchResponseError(problem)
@@ -231,5 +246,6 @@ def _escaped(name: str) -> str:
     return quote(name, safe="")
 
 
-def _call_options(name: str) -> CallOptions:
-    return CallOptions(cast(Consistency, requested_level(name)))
+@cache
+def _query(name: str) -> str:
+    return urlencode(query_of(call_options(name)))

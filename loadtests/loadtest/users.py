@@ -62,6 +62,23 @@ class KvUser(FastHttpUser):
         return f"{self.load_test.prefix}{kind}/{self.rng.randrange(count)}"
 
 
+class WorkloadUser(KvUser):
+    """Sends the workload that the options of `kvstore loadtest` describe. It runs without the other users."""
+
+    @task
+    def send_request(self) -> None:
+        """Send exactly one request. The write of a read-modify-write is the next request of this process."""
+        chooser = self.load_test.chooser
+        operation = chooser.choose()
+        if operation.kind == "scan":
+            self.transport.scan(operation.name, chooser.folder, operation.key, operation.limit)
+        elif operation.kind in ("update", "insert"):
+            if self.transport.put(operation.name, Put(operation.key, chooser.value())):
+                chooser.acknowledge(operation)
+        elif self.transport.get(operation.name, operation.key) is not None:
+            chooser.acknowledge(operation)
+
+
 class MixUser(KvUser):
     """A user that chooses each request at random, with the weights that MIXES gives for its class."""
 
@@ -71,16 +88,17 @@ class MixUser(KvUser):
     def send_request(self) -> None:
         """Send one request. Each user class has its own set of keys."""
         kind = type(self).__name__
-        keys = self.load_test.options.keys
         (name,) = self.rng.choices(list(MIXES[kind]), list(MIXES[kind].values()))
+        folder = f"{self.load_test.loaded_prefix}{kind}/"
+        key = f"{folder}{self.rng.randrange(self.load_test.options.keys)}"
         if "?prefix" in name:
-            self.transport.list(name, f"{self.load_test.prefix}{kind}/", LIST_LIMIT)
+            self.transport.list(name, folder, LIST_LIMIT)
         elif name.startswith("GET"):
-            self.transport.get(name, self.random_name(kind, keys))
+            self.transport.get(name, key)
         elif name.startswith("PUT"):
-            self.transport.put(name, Put(self.random_name(kind, keys), self.load_test.value))
+            self.transport.put(name, Put(key, self.rng.randbytes(self.load_test.options.value_bytes)))
         else:
-            self.transport.delete(name, self.random_name(kind, keys))
+            self.transport.delete(name, key)
 
 
 class ReadMostlyUser(MixUser):

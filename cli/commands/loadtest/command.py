@@ -11,6 +11,7 @@ import click
 from click.core import ParameterSource
 
 from kvstore.api.parsers.addresses import parse_address
+from kvstore.cli.commands.loadtest.workload_options import FLAGS, take_workload, workload_options
 from kvstore.cli.common import options as common
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
@@ -32,6 +33,7 @@ option = partial(common.option, variable_prefix="KVSTORE_LOADTEST_")
 @option(
     "--users", type=click.IntRange(1), help="The number of simulated users at the peak. [default: 60, 10 for levels]"
 )
+@workload_options
 @option("--local", is_flag=True, help="Test a temporary cluster of three nodes on this machine.")
 @option("--prefix", default="load/", help="Each run writes only under a new folder in this prefix.")
 @option("--processes", type=click.IntRange(1), default=1, help="The number of processes that generate the load.")
@@ -73,10 +75,19 @@ def loadtest_command(options: CliOptions, /, **given: Any) -> int:
       chaos   like soak, but kill and restart nodes; needs --local
       levels  measure the latency and the stale reads of each level, R and W
 
+    Each option from --workload to --max-staleness replaces the default mix with a workload of your own.
+
+    \b
+    YCSB's workloads, which have Zipf keys except for d:
+      a  50% reads, 50% updates      d  95% reads, 5% inserts, latest keys
+      b  95% reads, 5% updates       e  95% scans, 5% inserts
+      c  only reads                  f  50% reads, 50% read-modify-writes
+
     The exit code is 0 if the test passed, 9 if a guarantee was violated, and 1 if a threshold was missed or the test
     was inconclusive.
     """
     _check_combinations(options, given)
+    workload = take_workload(given)
     if missing := [name for name in LIBRARIES if importlib.util.find_spec(name) is None]:
         raise CommandFailed(
             f"Missing package: load tests need {' and '.join(missing)}. "
@@ -86,15 +97,17 @@ def loadtest_command(options: CliOptions, /, **given: Any) -> int:
         )
     from kvstore.cli.commands.loadtest.run import run_load_test  # noqa: PLC0415 - slow to import
 
-    return run_load_test(options, **given)
+    return run_load_test(options, workload=workload, **given)
 
 
 def _check_combinations(options: CliOptions, given: dict[str, Any]) -> None:
     source_of = click.get_current_context().get_parameter_source
     chosen = {
-        {"seconds": "--time", "locust": "arguments for Locust"}.get(name, f"--{name.replace('_', '-')}")
+        {"seconds": "--time", "locust": "arguments for Locust", **FLAGS}.get(name, f"--{name.replace('_', '-')}")
         for name, value in given.items()
-        if value and source_of(name) in (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
+        if value is not False
+        and value not in (None, ())
+        and source_of(name) in (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
     }
     chosen |= {"--endpoints"} if options.address_source is ParameterSource.COMMANDLINE else set()
     chosen |= {"--local"} if given["local"] else set()
@@ -104,7 +117,14 @@ def _check_combinations(options: CliOptions, given: dict[str, Any]) -> None:
         "--listen": {"--processes"},
         "--join": chosen - {"--join", "--processes"},
         "--profile chaos": {"--web"},
-        "--profile levels": {"--web", "--processes", "--listen", "--thresholds", "arguments for Locust"},
+        "--profile levels": {
+            "--web",
+            "--processes",
+            "--listen",
+            "--thresholds",
+            "arguments for Locust",
+            *FLAGS.values(),
+        },
     }
     for first, excluded in conflicts.items():
         if first in chosen and (others := sorted(excluded & chosen)):

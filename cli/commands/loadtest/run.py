@@ -16,6 +16,7 @@ import click
 from kvstore.api.parsers.addresses import HostPort, backend_kind
 from kvstore.backends.credentials import NO_CREDENTIALS
 from kvstore.cli.commands.loadtest.levels import run_levels
+from kvstore.cli.commands.loadtest.preload import check_workload_applies, load_default_mix, load_workload
 from kvstore.cli.common.errors import CommandFailed, advice_for
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.terminal.output import note
@@ -27,6 +28,7 @@ from kvstore.loadtest.own_keys import Target, check_access, remove_keys
 from kvstore.loadtest.profiles import DEFAULT_USERS, LEVELS
 from kvstore.loadtest.thresholds import DEFAULT_FILE, load_thresholds
 from kvstore.loadtest.verdict import print_verdict
+from kvstore.loadtest.workload import Workload
 from kvstore.tools.errors import describe_error
 from kvstore.tools.local.cluster import ClusterFailed
 
@@ -49,6 +51,7 @@ def run_load_test(
     thresholds: Path | None,
     base_port: int | None,
     locust: Sequence[str],
+    workload: Workload | None,
 ) -> int:
     _raise_interrupts()
     if join is not None:
@@ -59,7 +62,10 @@ def run_load_test(
         load_thresholds(thresholds := thresholds or DEFAULT_FILE, "" if profile == LEVELS else profile)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--thresholds") from error
-    if profile == LEVELS and not local and (options.chosen_file() or backend_kind(options.members) != "cluster"):
+    is_cluster = local or (not options.chosen_file() and backend_kind(options.members) == "cluster")
+    if workload is not None:
+        check_workload_applies(workload, locust, is_cluster=is_cluster)
+    if profile == LEVELS and not is_cluster:
         raise click.UsageError(
             "Not supported: --profile levels needs a kvstore cluster, because a local file and etcd have no R and W "
             "to choose. Give the addresses of nodes, or use --local."
@@ -76,9 +82,13 @@ def run_load_test(
             return asyncio.run(
                 run_levels(target, seconds=seconds, users=users, report_dir=report_dir, output=options.output)
             )
+        if workload is None:
+            load_default_mix(target, locust)
+        else:
+            load_workload(target, workload)
         plan = LocustPlan(
             target, profile, seconds, users or DEFAULT_USERS, report_dir, thresholds.absolute(),
-            processes, web_port if web else None, listen, workers, locust,
+            processes, web_port if web else None, listen, workers, locust, workload,
         )  # fmt: skip
         try:
             with ProgressDisplay(every_s=15.0) as progress:
@@ -125,7 +135,8 @@ def _own_target(options: CliOptions, prefix: str, profile: str) -> Iterator[tupl
     finally:
         command = f"kvstore delete --prefix {shlex.quote(prefix)}"
         try:
-            count = asyncio.run(remove_keys(target))
+            with ProgressDisplay(quiet_s=2.0) as progress:
+                count = asyncio.run(remove_keys(target, lambda n: progress.show(f"removing: {n:,} keys", n, None)))
         except (KvstoreError, KeyboardInterrupt) as error:
             note(f"kvstore: Some keys of the load test may remain ({error or 'interrupted'}). Run: {command}")
         else:
