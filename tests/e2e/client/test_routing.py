@@ -62,6 +62,14 @@ def table_of(cluster: ClusterHarness) -> RoutingTable:
     return table
 
 
+def wait_for_shared_order(cluster: ClusterHarness) -> None:
+    with clients_for(cluster) as clients:
+        wait_until(
+            lambda: all(client.call("GET", "/v1/cluster").json()["shared_orders"] for client in clients.values()),
+            "all nodes to use the shared order",
+        )
+
+
 @asynccontextmanager
 async def routed_client(endpoints: list[str], **options: object) -> AsyncIterator[AsyncClient]:
     """Yield a client that has learned the cluster's topology."""
@@ -78,11 +86,7 @@ async def test_routed_writes_reach_their_primaries_without_forwarding(
     request: pytest.FixtureRequest, size: str
 ) -> None:
     cluster: ClusterHarness = request.getfixturevalue(size)
-    with clients_for(cluster) as clients:
-        wait_until(
-            lambda: all(client.call("GET", "/v1/cluster").json()["shared_orders"] for client in clients.values()),
-            "all nodes to use the shared order",
-        )
+    wait_for_shared_order(cluster)
     async with routed_client(cluster.endpoints) as client:
         before = forwarded_writes(cluster)
         coordinators: Counter[str | None] = Counter()
@@ -177,12 +181,14 @@ async def test_batch_of_writes_goes_to_the_primary_of_its_first_key(cluster3: Cl
 
 
 async def test_concurrent_puts_are_spread_over_the_replicas(cluster3: ClusterHarness) -> None:
+    """The first burst goes to the primary, and the first one for another node goes to that node alone."""
+    wait_for_shared_order(cluster3)
     async with routed_client(cluster3.endpoints) as client:
-        coordinators = set()
-        for _ in range(3):
+        coordinators: Counter[str | None] = Counter()
+        for _ in range(12):
             written = await asyncio.gather(*(client.put(f"spread/{number}", "v") for number in range(WRITES)))
-            coordinators |= {each.receipt.coordinator for each in written}
-    assert coordinators == set(cluster3.names)
+            coordinators.update(each.receipt.coordinator for each in written)
+    assert min(coordinators[name] for name in cluster3.names) >= 2 * WRITES, coordinators
 
 
 def _replica_names(cluster: ClusterHarness, key: str) -> list[str]:
