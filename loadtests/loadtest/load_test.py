@@ -15,16 +15,18 @@ import gevent
 import msgspec
 from locust import LoadTestShape, events
 from locust.env import Environment
-from locust.runners import MasterRunner, WorkerRunner
+from locust.runners import STATE_INIT, MasterRunner, WorkerRunner
 from locust.stats import RequestStats as LocustStats
 from locust.stats import StatsError
 
 from kvstore.api.parsers.addresses import backend_kind, without_user
 from kvstore.backends.credentials import VARIABLES, Credentials
 from kvstore.client.stores import member_addresses
+from kvstore.loadtest.completion import Completion
 from kvstore.loadtest.generator_lag import LagMeter, bottleneck_warning
 from kvstore.loadtest.node_selector import NodeSelector
 from kvstore.loadtest.profiles import DEFAULT_USERS, PROFILES
+from kvstore.loadtest.ramp import Ramp
 from kvstore.loadtest.request_names import MIX_KEYS, MIX_VALUE_BYTES, WORKLOAD_USER
 from kvstore.loadtest.thresholds import DEFAULT_FILE, RequestStats, Thresholds, check_thresholds, load_thresholds
 from kvstore.loadtest.verdict import LoadTestVerdict, VerifierResult, print_verdict
@@ -36,8 +38,6 @@ DEFAULT_NODES = "http://127.0.0.1:7001,http://127.0.0.1:7002,http://127.0.0.1:70
 """The addresses of the nodes that `make run` starts."""
 DEFAULT_PROFILE_S = 120.0
 """The duration of a profile if Locust's --run-time is not given."""
-CSV_FLUSH_WAIT_S = 1.5
-"""How long to wait for the consistency check's row to reach the CSV files, which Locust writes once a second."""
 CHECK = "CHECK"
 ERRORS_SHOWN = 3
 RUN_PREFIX_OPTION = "kvstore_run"
@@ -97,6 +97,8 @@ class LoadTest:
         self.lags: dict[str, tuple[float, float]] = {}
         """The seconds of load and the slow seconds among them, for each process that generates load."""
         self.lag = LagMeter()
+        self.completion = Completion()
+        self.ramp = Ramp()
         self._measuring_lag: gevent.Greenlet | None = None
         self._fixed = {name: getattr(self.options, name) for name in (*FIXED_OPTIONS, *CREDENTIAL_OPTIONS)}
 
@@ -173,6 +175,8 @@ class LoadTest:
             setattr(self.options, RUN_PREFIX_OPTION, prefix := f"{self.options.key_prefix}{secrets.token_hex(4)}/")
             self.findings = []
             self.verdict = None
+            self.completion = Completion()
+            self.completion.begin(self.environment.runner)
             if not self.options.no_judge:
                 self.verifier = BackgroundVerifier(
                     self.addresses,
@@ -188,23 +192,23 @@ class LoadTest:
         if self._measuring_lag is not None:
             self._measuring_lag.kill()
         if isinstance(runner := self.environment.runner, WorkerRunner):
-            # Locust sends the last seconds of a worker's statistics only after the CSV files were written.
+            # Locust sends the last seconds of a worker's statistics only after the master has judged the test.
             data: dict[str, Any] = {}
             self.environment.events.report_to_master.fire(client_id=runner.client_id, data=data)
             runner.send_message("stats", data)
             return
+        self.completion.end()
         if (verifier := self.verifier) is not None:
             self.verifier = None
             self.findings = [verifier.finish()]
             _add_check_row(self.environment.stats, self.findings[0])
-        if self.options.csv_prefix:
-            gevent.sleep(CSV_FLUSH_WAIT_S)
 
     def evaluate(self) -> None:
         """Compare the measurements with the thresholds, write the verdict and set the exit code."""
         profile = self.options.threshold_profile
         measured = self._measured()
-        problems = []
+        is_scheduled = bool(self.options.headless and (self.options.run_time or profile))
+        problems = self.completion.problems(is_scheduled=is_scheduled, is_interrupted=self.stop_requested)
         if not measured:
             problems.append("No request was sent, so the test is inconclusive.")
         elif all(stats.failures == stats.requests for stats in measured):
@@ -218,7 +222,7 @@ class LoadTest:
         warning = bottleneck_warning(*max(lags, key=lambda lag: lag[1]))
         total = self.environment.stats.total
         seconds = round((total.last_request_timestamp or total.start_time) - total.start_time, 3)
-        warnings = [*filter(None, [warning]), *_describe_failures(self.environment.stats)]
+        warnings = [*filter(None, [warning, self.ramp.warning()]), *_describe_failures(self.environment.stats)]
         self.verdict = LoadTestVerdict(profile, rows, self.findings, problems, warnings, seconds)
         self.environment.process_exit_code = int(self.verdict.exit_code)
         if self.options.verdict:
@@ -232,6 +236,7 @@ class LoadTest:
                 entry.num_failures,
                 entry.get_response_time_percentile(0.95) or 0.0,
                 entry.get_response_time_percentile(0.99) or 0.0,
+                entry.max_response_time,
             )
             for entry in self.environment.stats.entries.values()
             if entry.method != CHECK
@@ -274,12 +279,17 @@ class ProfileShape(LoadTestShape):
         profile = PROFILES.get(test.options.threshold_profile)
         total_s = float(run_time_s or (DEFAULT_PROFILE_S if profile else "inf"))
         progress = self.get_run_time() / total_s
+        if self.runner.state == STATE_INIT:
+            test.ramp = Ramp()
+        if progress >= 1:
+            test.completion.reach_end(self.runner.user_count)
         if test.stop_requested or progress >= 1:
             if isinstance(self.runner, MasterRunner):
                 self.runner.stop()  # Locust would stop the workers only after the check, and lose their last requests.
             return None
         users = int(users or DEFAULT_USERS)
-        return (users, float(rate or users)) if profile is None else (profile(progress, users), float(users))
+        wanted = users if profile is None else profile(progress, users)
+        return test.ramp.users(wanted, rate or users, self.get_run_time()), float(users)
 
 
 @events.init_command_line_parser.add_listener
@@ -308,6 +318,11 @@ def prepare(environment: Environment, **_: Any) -> None:
         ]
         if not 0 <= test.options.client_share <= 1:
             sys.exit(f"--client-share must be between 0 and 1, not {test.options.client_share}")
+        for name, minimum in (("keys", 1), ("counters", 1), ("locks", 1), ("value-bytes", 0)):
+            if (value := getattr(test.options, name.replace("-", "_"))) < minimum:
+                sys.exit(f"--{name} must be at least {minimum}, not {value}")
+        if test.options.threshold_profile and test.options.spawn_rate is None:
+            test.options.spawn_rate = test.options.num_users or DEFAULT_USERS  # Locust's default is 1.
         try:
             test.credentials.check(test.addresses)
         except ValueError as error:
@@ -324,6 +339,11 @@ def prepare(environment: Environment, **_: Any) -> None:
 @events.test_start.add_listener
 def on_test_start(environment: Environment, **_: Any) -> None:
     LoadTest.for_environment(environment).begin()
+
+
+@events.test_stopping.add_listener
+def on_test_stopping(environment: Environment, **_: Any) -> None:
+    LoadTest.for_environment(environment).completion.stop_load()
 
 
 @events.test_stop.add_listener

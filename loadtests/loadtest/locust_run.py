@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import os
+import shlex
 import signal
 import socket
 import subprocess
@@ -20,9 +21,12 @@ import msgspec
 from kvstore.api.parsers.addresses import HostPort, without_user
 from kvstore.backends.credentials import Credentials
 from kvstore.loadtest.fresh_cluster import LoadCluster, start_process
+from kvstore.loadtest.locust_arguments import VARIABLE_PREFIXES
 from kvstore.loadtest.own_keys import Target
+from kvstore.loadtest.report import LOCUST_REPORT, render_report
 from kvstore.loadtest.verdict import LoadTestVerdict, read_verdict
 from kvstore.loadtest.workload import Workload
+from kvstore.output_files import write_in_place
 from kvstore.tools.local.cluster import HOST, ClusterFailed, is_free, plain_environment
 from kvstore.tools.progress import Progress
 
@@ -34,6 +38,7 @@ VERDICT_TIMEOUT_S = 180.0
 """How long to wait for Locust's verdict after the load has ended."""
 REPORT_TIMEOUT_S = 60.0
 """How long Locust may take to write its report after a signal. This is shorter, because a person is waiting."""
+HISTORY = "stats_stats_history.csv"
 POLL_S = 0.25
 LOG_LINES = 30
 TAIL_BYTES = 4096
@@ -64,7 +69,7 @@ class LocustPlan:
 
 def run_locust(plan: LocustPlan, progress: Progress, cluster: LoadCluster | None) -> LoadTestVerdict:
     """Run the test until it ends or is interrupted. `cluster` is the temporary cluster, if the target is one."""
-    for name in ("verdict.json", "stats_stats_history.csv"):  # An earlier run may have left them.
+    for name in ("verdict.json", "report.html", LOCUST_REPORT, HISTORY):  # An earlier run may have left them.
         (plan.report_dir / name).unlink(missing_ok=True)
     problems: list[str] = []
     process = _start(plan, is_temporary=cluster is not None)
@@ -75,8 +80,6 @@ def run_locust(plan: LocustPlan, progress: Progress, cluster: LoadCluster | None
         else:
             _serve_page(process, plan.web_port, progress)
     except KeyboardInterrupt:
-        if plan.web_port is None:
-            problems.append("The load test was interrupted before its scheduled end.")
         progress.warn("Interrupted. Writing the report; press Ctrl-C again to exit without it.")
     finally:
         # With its web page, Locust writes the HTML report only after SIGINT. Without it, SIGINT would skip the check.
@@ -88,9 +91,26 @@ def run_locust(plan: LocustPlan, progress: Progress, cluster: LoadCluster | None
     except OSError:
         log = (plan.report_dir / "locust.log").read_text(errors="replace").splitlines()[-LOG_LINES:]
         raise LocustFailed("\n".join(["Locust exited without a verdict. Its log ends with:", *log])) from None
-    verdict = msgspec.structs.replace(verdict, problems=[*verdict.problems, *problems])
-    verdict.write(plan.report_dir / "verdict.json")
+    verdict = msgspec.structs.replace(verdict, problems=[*verdict.problems, *problems], workload=_describe(plan))
+    page = render_report(verdict, plan.report_dir / HISTORY)
+    try:
+        verdict.write(plan.report_dir / "verdict.json")
+        write_in_place(plan.report_dir / "report.html", page.encode(errors="replace"), is_private=False)
+    except OSError as error:
+        progress.warn(f"Cannot write the report in {plan.report_dir}: {error.strerror}")
+        return msgspec.structs.replace(verdict, problems=[*verdict.problems, "The report could not be written."])
     return verdict
+
+
+def _describe(plan: LocustPlan) -> list[str]:
+    """Return sentences that state what was tested, so that a report can be read without its command line."""
+    load = f"The profile was {plan.profile}, with up to {plan.users:,} users for {plan.seconds:g} s."
+    sentences = [
+        f"The target was {', '.join(map(without_user, plan.target.addresses))}.",
+        load if plan.web_port is None else "The load was set on Locust's page, and this is its last test.",
+        plan.workload.description if plan.workload else "The workload was the default mix.",
+    ]
+    return sentences + ([f"The arguments for Locust were: {shlex.join(plan.arguments)}"] if plan.arguments else [])
 
 
 def run_worker(master: HostPort, processes: int, credentials: Credentials) -> int:
@@ -106,7 +126,7 @@ def run_worker(master: HostPort, processes: int, credentials: Credentials) -> in
 
 def _environment(credentials: Credentials) -> dict[str, str]:
     inherited = plain_environment().items()
-    own = {name: value for name, value in inherited if not name.startswith(("LOCUST_", "LOADTEST_"))}
+    own = {name: value for name, value in inherited if not name.startswith(VARIABLE_PREFIXES)}
     return own | credentials.as_environment() | {"LOADTEST_FIXED_TARGET": "true"}
 
 
@@ -114,7 +134,7 @@ def _start(plan: LocustPlan, is_temporary: bool) -> subprocess.Popen[bytes]:
     report_dir = plan.report_dir
     command = [*LOCUST, "--only-summary", "--stop-timeout", str(STOP_TIMEOUT_S), *_process_options(plan)]
     command += ["-u", str(plan.users), "-t", f"{max(1, round(plan.seconds))}s", "--threshold-profile", plan.profile]
-    command += ["--csv", str(report_dir / "stats"), "--csv-full-history", "--html", str(report_dir / "report.html")]
+    command += ["--csv", str(report_dir / "stats"), "--csv-full-history", "--html", str(report_dir / LOCUST_REPORT)]
     command += ["--verdict", str(report_dir / "verdict.json"), "--thresholds", str(plan.thresholds)]
     command += ["--host", ",".join(map(without_user, plan.target.addresses))]  # The report shows it.
     command += ["--check-everything"] if is_temporary else []
@@ -150,7 +170,7 @@ def _follow(
     process: subprocess.Popen[bytes], plan: LocustPlan, progress: Progress, cluster: LoadCluster | None
 ) -> list[str]:
     """Show the progress until Locust exits, and return a description of each problem with the run itself."""
-    history = plan.report_dir / "stats_stats_history.csv"
+    history = plan.report_dir / HISTORY
     if plan.listen is not None:
         progress.warn(f"waiting for {plan.workers} worker processes to join at {plan.listen}")
     while process.poll() is None and progress_text(history).partition(" ")[0] in ("", "0"):

@@ -68,6 +68,7 @@ class RequestStats(Struct, frozen=True):
     failures: int = 0
     p95_ms: float = 0.0
     p99_ms: float = 0.0
+    max_ms: float = 0.0
 
     @property
     def failure_share(self) -> float:

@@ -1,0 +1,123 @@
+"""Decides which arguments after `--` Locust would obey, so that the command can refuse the others before it starts.
+
+This module matches whole names, so locust_main.py turns off abbreviations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from enum import Enum
+
+from kvstore.loadtest.request_names import REQUESTS_BY_USER
+
+VARIABLE_PREFIXES = ("LOCUST_", "LOADTEST_")
+"""The variables of Locust and of the built-in scenario. They are meant for runs of Locust itself."""
+
+
+class Need(Enum):
+    """A property of a run without which an option has no effect. The value completes "The option needs"."""
+
+    WEB = "--web"
+    HEADLESS = "a run without --web"
+    LOCAL = "--local, because it changes more than the keys under --prefix"
+    WORKERS = "--listen, or more than one of --processes"
+    ONE_MACHINE = "a run without --listen, because it does not reach other machines"
+    CLUSTER = "a kvstore cluster, because a local file and etcd are reached only through the Python client"
+    SCENARIO = "a scenario of your own, with -f before --"
+    DEFAULT_MIX = "the default mix, without -f and without the options of a workload"
+    USERS = "a load that is set by --users, and not by a rate"
+
+
+_USE = {
+    "--endpoints": "-H --host --nodes",
+    "--users": "-u --users",
+    "--time": "-t --run-time",
+    "-f": "-f --locustfile",
+    "--prefix": "--key-prefix",
+    "--profile": "--profile --threshold-profile",
+    "--thresholds": "--thresholds",
+    "--report": "--csv --html --verdict",
+    "--output json": "--json",
+    "--processes": "--processes",
+    "--web": "--headful",
+    "--web-port": "-P --web-port",
+    "--listen": "--master --master-bind-host --master-bind-port",
+    "--workers": "--expect-workers --expect-slaves",
+    "--join": "--worker --slave --master-host --master-port",
+    **{name: name for name in ("--token-file", "--ca", "--cert", "--key")},
+}
+_REASONS = {
+    "A configuration file could change the target, so pass its settings as arguments.": "--config",
+    "It runs no test, so pass it to `locust` itself.": (
+        "-h --help -V --version -l --list --show-task-ratio --show-task-ratio-json"
+    ),
+    "The options of the workload before -- set it.": "--described-workload",
+    "It would erase measurements whenever the number of users changes.": "--reset-stats",
+    "The verdict sets the exit code.": "--exit-code-on-error",
+    "The statistics of each second are in the report's CSV files.": "--print-stats",
+    "It would let the page replace the profile.": "--class-picker",
+    "The command prints the address of the page.": "--web-host-display-name",
+    "The load test exports no telemetry.": "--otel",
+    "Locust has removed it.": "--legacy-ui --web-auth",
+}
+REFUSED: Mapping[str, str] = {
+    **{name: f"Put {own} before -- instead." for own, names in _USE.items() for name in names.split()},
+    **{name: reason for reason, names in _REASONS.items() for name in names.split()},
+}
+"""The options that no run obeys, each with a sentence of advice."""
+_OBEYED: dict[tuple[Need, ...], str] = {
+    (): (
+        "-s --stop-timeout -L --loglevel --logfile --skip-log-setup --json-file --only-summary --csv-full-history "
+        "--no-judge"
+    ),
+    (Need.USERS,): "-r --spawn-rate",
+    (Need.WEB,): (
+        "--web-host --web-allowed-hosts --web-base-path --tls-cert --tls-key --build-path --autostart --autoquit"
+    ),
+    (Need.WEB, Need.SCENARIO): "--web-login",
+    (Need.HEADLESS,): "--headless",
+    (Need.LOCAL,): "--check-everything",
+    (Need.WORKERS,): "--enable-rebalancing",
+    (Need.WORKERS, Need.HEADLESS): "--expect-workers-max-wait",
+    (Need.USERS, Need.ONE_MACHINE): "--config-users --equal-weights",
+    (Need.SCENARIO,): "-T --tags -E --exclude-tags",
+    (Need.CLUSTER,): "--no-routing --client-share",
+    (Need.DEFAULT_MIX,): "--keys --value-bytes --counters --locks",
+}
+NEEDS: Mapping[str, tuple[Need, ...]] = {name: needs for needs, names in _OBEYED.items() for name in names.split()}
+"""The options that a run obeys if it has these properties. Locust judges the options that a scenario adds."""
+_USED_BY = {
+    "--keys": ("ReadMostlyUser", "WriteHeavyUser"),
+    "--value-bytes": ("ReadMostlyUser", "WriteHeavyUser"),
+    "--counters": ("HotKeyUser",),
+    "--locks": ("LockUser",),
+}
+
+
+def check_arguments(arguments: Sequence[str], run: Collection[Need]) -> None:
+    """Raise ValueError for the first argument that a run with the given properties would not obey."""
+    names = list(_option_names(arguments))
+    users = REQUESTS_BY_USER.keys() & set(arguments)
+    for name in names:
+        if name in REFUSED:
+            raise ValueError(f"Not supported: {name} cannot follow --. {REFUSED[name]}")
+        for need in NEEDS.get(name, ()):
+            if need not in run:
+                raise ValueError(f"Not supported: {name} after -- needs {need.value}.")
+        if users and name in _USED_BY and users.isdisjoint(_USED_BY[name]):
+            raise ValueError(f"Not supported: {name} after -- needs {' or '.join(_USED_BY[name])} among the users.")
+    if {"--check-everything", "--no-judge"} <= set(names):
+        raise ValueError("Conflicting options: --check-everything cannot be combined with --no-judge.")
+
+
+def ignored_variables(environment: Iterable[str]) -> list[str]:
+    return sorted(name for name in environment if name.startswith(VARIABLE_PREFIXES))
+
+
+def _option_names(arguments: Sequence[str]) -> Iterator[str]:
+    """Yield the name of each option, also from the forms `--users=5` and `-u5`."""
+    for argument in arguments:
+        if argument.startswith("--"):
+            yield argument.partition("=")[0]
+        elif argument.startswith("-"):
+            yield argument[:2]
