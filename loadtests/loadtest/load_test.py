@@ -28,7 +28,16 @@ from kvstore.loadtest.node_selector import NodeSelector
 from kvstore.loadtest.profiles import DEFAULT_USERS, PROFILES
 from kvstore.loadtest.ramp import Ramp
 from kvstore.loadtest.request_names import MIX_KEYS, MIX_VALUE_BYTES, WORKLOAD_USER
-from kvstore.loadtest.thresholds import DEFAULT_FILE, RequestStats, Thresholds, check_thresholds, load_thresholds
+from kvstore.loadtest.scenario import SCENARIO_VARIABLE
+from kvstore.loadtest.thresholds import (
+    DEFAULT_FILE,
+    SCENARIO_USERS,
+    RequestStats,
+    Thresholds,
+    check_thresholds,
+    load_scenario_thresholds,
+    load_thresholds,
+)
 from kvstore.loadtest.verdict import LoadTestVerdict, VerifierResult, print_verdict
 from kvstore.loadtest.verifier import BackgroundVerifier
 from kvstore.loadtest.workload import OperationChooser, Workload
@@ -66,8 +75,14 @@ FIXED_OPTIONS = ("nodes", "described_workload", "key_prefix", "check_everything"
 HIDDEN_OPTIONS = {
     *(FIXED_OPTIONS if IS_TARGET_FIXED else ("described_workload",)),
     *(("keys", "value_bytes", "counters", "locks") if "LOADTEST_DESCRIBED_WORKLOAD" in os.environ else ()),
+    *(
+        ("keys", "value_bytes", "counters", "locks", "client_share", "no_routing")
+        if SCENARIO_VARIABLE in os.environ
+        else ()
+    ),
 }
 """The options that the web page does not show, because a change would have no effect."""
+HAS_SCENARIO = SCENARIO_VARIABLE in os.environ
 LAG_FIELD = "kvstore_lag"
 CREDENTIAL_OPTIONS = ("token_file", "ca", "cert", "key")
 """The options that name credential files. They mean the same as in the `kvstore` command."""
@@ -94,6 +109,8 @@ class LoadTest:
         """The prefix of all keys and locks of this run. Every run gets a different prefix."""
         self.stop_requested = False
         """Whether SIGTERM has asked the test to stop before its scheduled end."""
+        self.stop_reason: str | None = None
+        """The problem that has ended the test early."""
         self.lags: dict[str, tuple[float, float]] = {}
         """The seconds of load and the slow seconds among them, for each process that generates load."""
         self.lag = LagMeter()
@@ -203,12 +220,18 @@ class LoadTest:
             self.findings = [verifier.finish()]
             _add_check_row(self.environment.stats, self.findings[0])
 
+    def stop_early(self, problem: str) -> None:
+        """End the test, and make it inconclusive."""
+        self.stop_requested, self.stop_reason = True, problem
+
     def evaluate(self) -> None:
         """Compare the measurements with the thresholds, write the verdict and set the exit code."""
         profile = self.options.threshold_profile
         measured = self._measured()
         is_scheduled = bool(self.options.headless and (self.options.run_time or profile))
         problems = self.completion.problems(is_scheduled=is_scheduled, is_interrupted=self.stop_requested)
+        if self.stop_reason:
+            problems.append(self.stop_reason)
         if not measured:
             problems.append("No request was sent, so the test is inconclusive.")
         elif all(stats.failures == stats.requests for stats in measured):
@@ -217,7 +240,7 @@ class LoadTest:
         if self.environment.runner is not None and self.environment.runner.exceptions:
             problems.append("Simulated users raised exceptions. See Locust's log or its exceptions CSV file.")
         users = [user.__name__ for user in self.environment.user_classes]
-        rows = check_thresholds(self.thresholds, profile, measured, users)
+        rows = check_thresholds(self.thresholds, profile, measured, SCENARIO_USERS if HAS_SCENARIO else users)
         lags = self.lags.values() or [(self.lag.seconds, self.lag.slow_seconds)]
         warning = bottleneck_warning(*max(lags, key=lambda lag: lag[1]))
         total = self.environment.stats.total
@@ -314,7 +337,9 @@ def prepare(environment: Environment, **_: Any) -> None:
     if not test.is_worker:
         is_described = test.workload is not None
         environment.user_classes[:] = [
-            user for user in environment.user_classes if (user.__name__ == WORKLOAD_USER) == is_described
+            user
+            for user in environment.user_classes
+            if HAS_SCENARIO or (user.__name__ == WORKLOAD_USER) == is_described
         ]
         if not 0 <= test.options.client_share <= 1:
             sys.exit(f"--client-share must be between 0 and 1, not {test.options.client_share}")
@@ -331,7 +356,10 @@ def prepare(environment: Environment, **_: Any) -> None:
         gevent.signal_handler(signal.SIGTERM, lambda: setattr(test, "stop_requested", True))
         try:
             users = list(environment.available_user_classes or ())
-            test.thresholds = load_thresholds(Path(test.options.thresholds), test.options.threshold_profile, users)
+            path, profile = Path(test.options.thresholds), test.options.threshold_profile
+            test.thresholds = (
+                load_scenario_thresholds(path, profile) if HAS_SCENARIO else load_thresholds(path, profile, users)
+            )
         except ValueError as error:
             sys.exit(f"--thresholds: {error}")
 

@@ -24,6 +24,7 @@ from kvstore.loadtest.fresh_cluster import LoadCluster, start_process
 from kvstore.loadtest.locust_arguments import VARIABLE_PREFIXES
 from kvstore.loadtest.own_keys import Target
 from kvstore.loadtest.report import LOCUST_REPORT, render_report
+from kvstore.loadtest.scenario import INVALID_EXIT_CODE, SCENARIO_VARIABLE, Scenario
 from kvstore.loadtest.verdict import LoadTestVerdict, read_verdict
 from kvstore.loadtest.workload import Workload
 from kvstore.output_files import write_in_place
@@ -48,6 +49,10 @@ class LocustFailed(Exception):
     """Locust could not start, or ended without a verdict."""
 
 
+class InvalidScenario(Exception):
+    """Locust could not load the user's scenario."""
+
+
 @dataclass(frozen=True)
 class LocustPlan:
     """The settings of one run. `kvstore loadtest --help` describes them."""
@@ -65,6 +70,7 @@ class LocustPlan:
     arguments: Sequence[str]
     workload: Workload | None = None
     """None selects the default mix."""
+    scenario: Scenario | None = None
 
 
 def run_locust(plan: LocustPlan, progress: Progress, cluster: LoadCluster | None) -> LoadTestVerdict:
@@ -90,6 +96,8 @@ def run_locust(plan: LocustPlan, progress: Progress, cluster: LoadCluster | None
         verdict = read_verdict(plan.report_dir / "verdict.json")
     except OSError:
         log = (plan.report_dir / "locust.log").read_text(errors="replace").splitlines()[-LOG_LINES:]
+        if process.returncode == INVALID_EXIT_CODE:
+            raise InvalidScenario("\n".join(log)) from None
         raise LocustFailed("\n".join(["Locust exited without a verdict. Its log ends with:", *log])) from None
     verdict = msgspec.structs.replace(verdict, problems=[*verdict.problems, *problems], workload=_describe(plan))
     page = render_report(verdict, plan.report_dir / HISTORY)
@@ -105,28 +113,31 @@ def run_locust(plan: LocustPlan, progress: Progress, cluster: LoadCluster | None
 def _describe(plan: LocustPlan) -> list[str]:
     """Return sentences that state what was tested, so that a report can be read without its command line."""
     load = f"The profile was {plan.profile}, with up to {plan.users:,} users for {plan.seconds:g} s."
+    mix = f"the scenario {plan.scenario.path}, whose keys were not removed" if plan.scenario else "the default mix"
     sentences = [
         f"The target was {', '.join(map(without_user, plan.target.addresses))}.",
         load if plan.web_port is None else "The load was set on Locust's page, and this is its last test.",
-        plan.workload.description if plan.workload else "The workload was the default mix.",
+        plan.workload.description if plan.workload else f"The workload was {mix}.",
     ]
     return sentences + ([f"The arguments for Locust were: {shlex.join(plan.arguments)}"] if plan.arguments else [])
 
 
-def run_worker(master: HostPort, processes: int, credentials: Credentials) -> int:
+def run_worker(master: HostPort, processes: int, credentials: Credentials, scenario: Scenario | None) -> int:
     """Generate load for a master on another machine until it ends, and return Locust's exit code."""
     command = [*LOCUST, "--worker", "--master-host", master.host, "--master-port", str(master.port)]
     command += ["--processes", str(processes)] if processes > 1 else []
-    process = start_process(command, sys.stderr.fileno(), cwd="/", env=_environment(credentials))
+    environment = _environment(credentials, scenario)
+    process = start_process(command, sys.stderr.fileno(), cwd=None if scenario else "/", env=environment)
     try:
-        return process.wait()
+        return 2 if (code := process.wait()) == INVALID_EXIT_CODE else code
     finally:
         _kill(process)
 
 
-def _environment(credentials: Credentials) -> dict[str, str]:
+def _environment(credentials: Credentials, scenario: Scenario | None) -> dict[str, str]:
     inherited = plain_environment().items()
     own = {name: value for name, value in inherited if not name.startswith(VARIABLE_PREFIXES)}
+    own |= {SCENARIO_VARIABLE: str(scenario.path)} if scenario else {}
     return own | credentials.as_environment() | {"LOADTEST_FIXED_TARGET": "true"}
 
 
@@ -138,15 +149,18 @@ def _start(plan: LocustPlan, is_temporary: bool) -> subprocess.Popen[bytes]:
     command += ["--verdict", str(report_dir / "verdict.json"), "--thresholds", str(plan.thresholds)]
     command += ["--host", ",".join(map(without_user, plan.target.addresses))]  # The report shows it.
     command += ["--check-everything"] if is_temporary else []
-    environment = _environment(plan.target.credentials) | {
+    environment = _environment(plan.target.credentials, plan.scenario) | {
         "LOADTEST_NODES": ",".join(plan.target.addresses),  # An address may contain a password.
         "LOADTEST_KEY_PREFIX": plan.target.prefix,
     }
     if plan.workload is not None:  # Locust passes its options on to the workers.
         environment["LOADTEST_DESCRIBED_WORKLOAD"] = msgspec.json.encode(plan.workload).decode()
         environment["LOADTEST_CLIENT_SHARE"] = "0"
+    directory: Path | None = report_dir
+    if plan.scenario is not None:  # It may open files by relative paths, and call kvstore.connect() by itself.
+        directory, environment["KVSTORE_ENDPOINTS"] = None, environment["LOADTEST_NODES"]
     with (report_dir / "locust.log").open("wb") as log:
-        return start_process([*command, *plan.arguments], log, cwd=report_dir, env=environment)
+        return start_process([*command, *plan.arguments], log, cwd=directory, env=environment)
 
 
 def _process_options(plan: LocustPlan) -> list[str]:

@@ -2,9 +2,13 @@
 
 from locust import stats
 
+from kvstore.loadtest import users
 from kvstore.loadtest.load_test import ProfileShape
-from kvstore.loadtest.users import HotKeyUser, LockUser, ReadMostlyUser, WorkloadUser, WriteHeavyUser
+from kvstore.loadtest.scenario_users import SCENARIO, load_users
 
 stats.CSV_STATS_FLUSH_INTERVAL_SEC = 1  # The progress display reads the CSV files while the test runs.
 
-__all__ = ["HotKeyUser", "LockUser", "ProfileShape", "ReadMostlyUser", "WorkloadUser", "WriteHeavyUser"]
+# Locust finds the user classes and the shape among this module's names.
+globals().update(load_users(SCENARIO) if SCENARIO else {user.__name__: user for user in users.BUILT_IN})
+
+__all__ = ["ProfileShape"]

@@ -16,6 +16,8 @@ from kvstore.loadtest.profiles import PROFILES
 from kvstore.loadtest.request_names import MISSING, REQUESTS_BY_USER, general_names, is_sent_by, is_workload_request
 
 DEFAULT_FILE = Path(__file__).with_name("thresholds.toml")
+SCENARIO_USERS = ("scenario",)
+"""The name that stands for a scenario's user classes, which may send any request, whatever they are called."""
 
 
 class RequestLimits(Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -109,6 +111,22 @@ def load_thresholds(path: Path, profile: str = "", users: Iterable[str] = REQUES
     if profile and profile not in {*PROFILES, *thresholds.profiles}:
         known = ", ".join(dict.fromkeys([*PROFILES, *thresholds.profiles]))
         raise ValueError(f'Unknown profile "{profile}": it is not built in or defined in {path}. Use one of: {known}')
+    return thresholds
+
+
+def load_scenario_thresholds(path: Path, profile: str) -> Thresholds:
+    """Read a thresholds file for a user's scenario, whose request names are not known before it has run.
+
+    A name must occur at least once, because a limit for a misspelt name would always be met. The names of the built-in
+    users need not occur, so that the default file and its copies apply. Raises ValueError like load_thresholds().
+    """
+    thresholds = load_thresholds(path, profile, SCENARIO_USERS)
+    for section in (thresholds, thresholds.profiles.get(profile, ThresholdSection())):
+        for name, limits in section.requests.items():
+            if is_sent_by(name) or is_workload_request(name):
+                limits.requests_min = None
+            elif thresholds.limits_for(name, profile).requests_min is None:
+                limits.requests_min = 1
     return thresholds
 
 

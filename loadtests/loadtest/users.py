@@ -147,3 +147,6 @@ class LockUser(KvUser):
         if self.rng.random() < RENEW_PROBABILITY:
             self.transport.renew("PUT /v1/locks [strong]", lease)
         self.transport.release("DELETE /v1/locks [strong]", lease)
+
+
+BUILT_IN = (HotKeyUser, LockUser, ReadMostlyUser, WorkloadUser, WriteHeavyUser)

@@ -90,7 +90,7 @@ class Workload(Struct, frozen=True, kw_only=True):
 
     def loaded_keys(self, prefix: str) -> Iterator[str]:
         """Yield the keys that must exist before the test starts. `prefix` is the prefix of the run."""
-        return (_key(prefix, number) for number in range(self.keys))
+        return (key_name(prefix, number) for number in range(self.keys))
 
 
 class Operation(NamedTuple):
@@ -142,7 +142,7 @@ class OperationChooser:
             loaded = self.workload.keys
             position = self._draw(self._rng, loaded + len(self._inserted))
             number = position if position < loaded else self._inserted[position - loaded]
-        key = _key(self._prefix, number)
+        key = key_name(self._prefix, number)
         if kind == "scan":
             return Operation(kind, self._scan_name, key, number, self._rng.randint(1, SCAN_KEYS_MAX))
         return Operation(kind, self._write_name if kind in ("update", "insert") else self._read_name, key, number)
@@ -159,5 +159,5 @@ class OperationChooser:
         return self._rng.randbytes(self.workload.value_bytes)
 
 
-def _key(prefix: str, number: int) -> str:
+def key_name(prefix: str, number: int) -> str:
     return f"{prefix}{FOLDER}{number * _SCATTER % (1 << 64):016x}"

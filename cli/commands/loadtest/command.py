@@ -17,10 +17,15 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, NewPath, ParsedType, connection_options, output_option
 from kvstore.loadtest.profiles import LEVELS, PROFILES
+from kvstore.loadtest.scenario import Scenario, read_scenario
 
 LIBRARIES = ("locust", "pygal")
 ADDRESS = ParsedType("address", parse_address)
 option = partial(common.option, variable_prefix="KVSTORE_LOADTEST_")
+
+
+def _read_scenario(text: str) -> Scenario:
+    return read_scenario(Path(text))
 
 
 @click.command("loadtest")
@@ -34,6 +39,13 @@ option = partial(common.option, variable_prefix="KVSTORE_LOADTEST_")
     "--users", type=click.IntRange(1), help="The number of simulated users at the peak. [default: 60, 10 for levels]"
 )
 @workload_options
+@option(
+    "-f",
+    "--locustfile",
+    "scenario",
+    type=ParsedType("file", _read_scenario),
+    help="Run the users of your own Locust scenario. Its keys are not removed.",
+)
 @option("--local", is_flag=True, help="Test a temporary cluster of three nodes on this machine.")
 @option("--prefix", default="load/", help="Each run writes only under a new folder in this prefix.")
 @option("--processes", type=click.IntRange(1), default=1, help="The number of processes that generate the load.")
@@ -103,7 +115,9 @@ def loadtest_command(options: CliOptions, /, **given: Any) -> int:
 def _check_combinations(options: CliOptions, given: dict[str, Any]) -> None:
     source_of = click.get_current_context().get_parameter_source
     chosen = {
-        {"seconds": "--time", "locust": "arguments for Locust", **FLAGS}.get(name, f"--{name.replace('_', '-')}")
+        {"seconds": "--time", "scenario": "-f", "locust": "arguments for Locust", **FLAGS}.get(
+            name, f"--{name.replace('_', '-')}"
+        )
         for name, value in given.items()
         if value is not False
         and value not in (None, ())
@@ -112,10 +126,12 @@ def _check_combinations(options: CliOptions, given: dict[str, Any]) -> None:
     chosen |= {"--endpoints"} if options.address_source is ParameterSource.COMMANDLINE else set()
     chosen |= {"--local"} if given["local"] else set()
     chosen |= {f"--profile {given['profile']}"} if given["profile"] else set()
+    chosen |= {f"--workload {given['ycsb']}"} if given["ycsb"] else set()
     conflicts = {
         "--local": {"--endpoints", "--listen"},
         "--listen": {"--processes"},
-        "--join": chosen - {"--join", "--processes"},
+        "--join": chosen - {"--join", "--processes", "-f"},
+        "-f": set(FLAGS.values()),
         "--profile chaos": {"--web"},
         "--profile levels": {
             "--web",
@@ -123,7 +139,7 @@ def _check_combinations(options: CliOptions, given: dict[str, Any]) -> None:
             "--listen",
             "--thresholds",
             "arguments for Locust",
-            *FLAGS.values(),
+            *("-f", "--consistency", "-r", "-w", "--workload d", "--workload e", "--workload f"),
         },
     }
     for first, excluded in conflicts.items():

@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import textwrap
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+from click.core import ParameterSource
 
+from kvstore.api.parsers.addresses import without_user
+from kvstore.backends.credentials import FILE_SETTINGS, VARIABLES
+from kvstore.cli.commands.loadtest.preload import load_workload
 from kvstore.cli.common.errors import CommandFailed, ExitCode
+from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.terminal.output import escape_unprintable, json_text, note
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cli.common.terminal.table import table_lines, table_width
 from kvstore.loadtest.levels import table
-from kvstore.loadtest.levels.measure import USERS, Measurement
+from kvstore.loadtest.levels.measure import Measurement
 from kvstore.loadtest.levels.members import find_members
 from kvstore.loadtest.levels.report import render_report
 from kvstore.loadtest.levels.result import Result, summarize
+from kvstore.loadtest.levels.settings import Settings
 from kvstore.loadtest.own_keys import Target
 from kvstore.output_files import write_in_place
 
@@ -25,19 +32,28 @@ EXIT_CODES = {"valid": ExitCode.DONE, "inconclusive": ExitCode.UNEXPECTED, "viol
 TEXT_WIDTH = 100
 
 
-async def run_levels(target: Target, *, seconds: float, users: int | None, report_dir: Path, output: str | None) -> int:
-    """Measure each choice, and return the exit code. A cancelled run reports what it has measured so far."""
-    members = await find_members(target.addresses, target.credentials)
-    measurement = Measurement(members, target.credentials, target.prefix)
-    users = users or USERS
-    with ProgressDisplay(every_s=15.0) as progress, suppress(asyncio.CancelledError):
+def policy_arguments(options: CliOptions, prefix: str, *, is_local: bool) -> tuple[str, ...]:
+    """Return the prefix, and the options with which another command in the same shell reaches the same cluster."""
+    arguments = []
+    if not is_local:
+        if options.address_source is ParameterSource.COMMANDLINE:
+            arguments += ["--endpoints", ",".join(map(without_user, options.members))]
+        for name in FILE_SETTINGS:
+            path = getattr(options.credentials, name)
+            if path and path != os.path.abspath(os.environ.get(VARIABLES[name], "")):
+                arguments += [f"--{name.replace('_', '-')}", path]
+    return (*arguments, "--", prefix) if prefix.startswith("-") else (*arguments, prefix)
 
-        def show_progress(elapsed_s: float) -> None:
-            done_s = min(elapsed_s, seconds)
-            progress.show(f"measuring the levels: {done_s:.0f} of {seconds:.0f} s", done_s, seconds)
 
-        await measurement.run(seconds, users, show_progress)
-    result = summarize(measurement.samples, members, users)
+def run_levels(target: Target, settings: Settings, report_dir: Path, output: str | None) -> int:
+    """Measure each choice, and return the exit code. An interrupted run reports what it has measured so far."""
+    members = asyncio.run(find_members(target.addresses, target.credentials))
+    if settings.workload is not None:
+        load_workload(target, settings.workload, settings.description)
+    measurement = Measurement(members, target.credentials, target.prefix, settings)
+    with ProgressDisplay(every_s=15.0) as progress, suppress(KeyboardInterrupt):
+        asyncio.run(measurement.run(progress))
+    result = summarize(measurement.samples, members, settings)
     if output == "json":
         print(json_text(msgspec.to_builtins(result)))
     else:
@@ -59,6 +75,10 @@ def _print_result(result: Result) -> None:
     _print_wrapped(*table.legend(result))
     print()
     _print_wrapped(*table.problems(result), table.headline(result))
+    if (recommendation := result.recommendation) is not None:
+        print()
+        _print_wrapped(table.advice(recommendation))
+        print(escape_unprintable(recommendation.command))
 
 
 def _print_wrapped(*paragraphs: str) -> None:

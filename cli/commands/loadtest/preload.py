@@ -37,9 +37,9 @@ def check_workload_applies(workload: Workload, arguments: Sequence[str], *, is_c
             )
 
 
-def load_workload(target: Target, workload: Workload) -> None:
+def load_workload(target: Target, workload: Workload, description: str | None = None) -> None:
     """Check that the store accepts the workload's requests, and load its keys."""
-    note(workload.description)
+    note(description or workload.description)
     try:
         asyncio.run(check_workload(target, workload))
     except KvstoreError as error:

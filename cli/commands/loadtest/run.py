@@ -15,18 +15,20 @@ import click
 
 from kvstore.api.parsers.addresses import HostPort, backend_kind
 from kvstore.backends.credentials import NO_CREDENTIALS
-from kvstore.cli.commands.loadtest.levels import run_levels
+from kvstore.cli.commands.loadtest.levels import policy_arguments, run_levels
 from kvstore.cli.commands.loadtest.preload import check_workload_applies, load_default_mix, load_workload
-from kvstore.cli.common.errors import CommandFailed, advice_for
+from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.terminal.output import note
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
 from kvstore.loadtest.fresh_cluster import LoadCluster, fresh_cluster
-from kvstore.loadtest.locust_run import LocustFailed, LocustPlan, run_locust, run_worker
+from kvstore.loadtest.levels.settings import USERS, Settings
+from kvstore.loadtest.locust_run import InvalidScenario, LocustFailed, LocustPlan, run_locust, run_worker
 from kvstore.loadtest.own_keys import Target, check_access, remove_keys
 from kvstore.loadtest.profiles import DEFAULT_USERS, LEVELS
-from kvstore.loadtest.thresholds import DEFAULT_FILE, load_thresholds
+from kvstore.loadtest.scenario import Scenario
+from kvstore.loadtest.thresholds import DEFAULT_FILE, load_scenario_thresholds, load_thresholds
 from kvstore.loadtest.verdict import print_verdict
 from kvstore.loadtest.workload import Workload
 from kvstore.tools.errors import describe_error
@@ -52,14 +54,16 @@ def run_load_test(
     base_port: int | None,
     locust: Sequence[str],
     workload: Workload | None,
+    scenario: Scenario | None,
 ) -> int:
     _raise_interrupts()
     if join is not None:
         note(f"joining the load test at {join}; waiting up to five minutes for it to listen")
-        return run_worker(join, processes, options.credentials)
+        return run_worker(join, processes, options.credentials, scenario)
     profile = profile or ("" if web else "steps")
     try:
-        load_thresholds(thresholds := thresholds or DEFAULT_FILE, "" if profile == LEVELS else profile)
+        load_limits = load_thresholds if scenario is None else load_scenario_thresholds
+        load_limits(thresholds := thresholds or DEFAULT_FILE, "" if profile == LEVELS else profile)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--thresholds") from error
     is_cluster = local or (not options.chosen_file() and backend_kind(options.members) == "cluster")
@@ -70,29 +74,25 @@ def run_load_test(
             "Not supported: --profile levels needs a kvstore cluster, because a local file and etcd have no R and W "
             "to choose. Give the addresses of nodes, or use --local."
         )
-    if listen and not listen.is_loopback and not options.chosen_file() and "@" in "".join(options.members):
-        raise click.UsageError(
-            "Password in the address: --listen sends the address to the workers in plain text. Remove the login, "
-            "and give each machine its own token or ETCDCTL_USER."
-        )
-    prefix += f"{secrets.token_hex(4)}/"
+    if not local and not options.chosen_file() and "@" in "".join(options.members):
+        _check_password_stays_private(listen, scenario)
+    parent_prefix, prefix = prefix, f"{prefix}{secrets.token_hex(4)}/"
     with _local_target(prefix, base_port) if local else _own_target(options, prefix, profile) as (target, cluster):
         report_dir = _create_report_directory(report, profile or "web")
         if profile == LEVELS:
-            return asyncio.run(
-                run_levels(target, seconds=seconds, users=users, report_dir=report_dir, output=options.output)
-            )
-        if workload is None:
-            load_default_mix(target, locust)
-        else:
-            load_workload(target, workload)
+            arguments = policy_arguments(options, parent_prefix, is_local=local)
+            settings = Settings(seconds, users or USERS, workload, arguments)
+            return run_levels(target, settings, report_dir, options.output)
+        _prepare_keys(target, workload, scenario, locust, is_local=local)
         plan = LocustPlan(
             target, profile, seconds, users or DEFAULT_USERS, report_dir, thresholds.absolute(),
-            processes, web_port if web else None, listen, workers, locust, workload,
+            processes, web_port if web else None, listen, workers, locust, workload, scenario=scenario,
         )  # fmt: skip
         try:
             with ProgressDisplay(every_s=15.0) as progress:
                 verdict = run_locust(plan, progress, cluster)
+        except InvalidScenario as error:
+            raise CommandFailed(str(error), ExitCode.USAGE) from None
         except LocustFailed as error:
             raise CommandFailed(str(error)) from None
     if options.output == "json":
@@ -101,6 +101,33 @@ def run_load_test(
         print_verdict(verdict)
     note(f"report: {report_dir / 'report.html'}")
     return verdict.exit_code
+
+
+def _check_password_stays_private(listen: HostPort | None, scenario: Scenario | None) -> None:
+    if listen and not listen.is_loopback:
+        raise click.UsageError(
+            "Password in the address: --listen sends the address to the workers in plain text. Remove the login, "
+            "and give each machine its own token or ETCDCTL_USER."
+        )
+    if scenario is not None:
+        raise click.UsageError(
+            "Password in the address: a scenario gets the address from Locust, whose report shows it. Remove the "
+            "login, and use a token or ETCDCTL_USER."
+        )
+
+
+def _prepare_keys(
+    target: Target, workload: Workload | None, scenario: Scenario | None, arguments: Sequence[str], *, is_local: bool
+) -> None:
+    """Load the keys that the test reads, or say what happens to those of a scenario."""
+    if workload is not None:
+        load_workload(target, workload)
+    elif scenario is None:
+        load_default_mix(target, arguments)
+    elif is_local:
+        note("The scenario's keys are deleted with the temporary cluster.")
+    else:
+        note(f"The scenario's keys stay in the store. Only the check's keys under {target.prefix} are removed.")
 
 
 def _raise_interrupts() -> None:

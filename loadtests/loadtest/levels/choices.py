@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvstore.api.parsers.durations import duration_text
 from kvstore.values import Consistency
 
 GUARANTEES = {
     "linearizable": "requests take effect in one order, and a read sees every acknowledged write",
     "not stale": "R + W > N, so a read sees every acknowledged write",
+    "own writes": "a read sees the writes of its own session, but can miss those of other clients",
+    "within bound": "a read sees every strong write that was acknowledged more than the bound ago",
     "none": "a read can miss an acknowledged write",
 }
+NEVER_STALE = ("linearizable", "not stale")
 
 
 @dataclass(frozen=True)
@@ -21,14 +25,25 @@ class Choice:
     w: int
     r: int
     n: int
+    in_session: bool = False
+    bound_s: float | None = None
+    """The bound on staleness of the reads. The level and W then apply only to the writes."""
 
     @property
     def name(self) -> str:
+        if self.bound_s is not None:
+            return f"bounded {duration_text(self.bound_s)}"
+        if self.in_session:
+            return "weak session"
         return f"weak w={self.w} r={self.r}" if self.level == "weak" else self.level
 
     @property
     def guarantee(self) -> str:
         """A key of GUARANTEES."""
+        if self.bound_s is not None:
+            return "within bound"
+        if self.in_session:
+            return "own writes"
         if self.level == "strong":
             return "linearizable"
         return "not stale" if self.r + self.w > self.n else "none"
@@ -48,3 +63,9 @@ def choices_for(n: int) -> list[Choice]:
     pairs = {(w, r) for w in (1, quorum, n) for r in (1, quorum, n + 1 - w) if r + w <= n + 1}
     weak = [Choice("weak", w, r, n) for w, r in sorted(pairs, key=lambda pair: (-sum(pair), -pair[0]))]
     return [Choice("strong", quorum, quorum, n), *weak, Choice("eventual", 1, 1, n)]
+
+
+def session_and_bounded_choices(n: int, bound_s: float) -> list[Choice]:
+    """Return the choices in which a read can be served by one node and still has a guarantee."""
+    quorum = n // 2 + 1
+    return [Choice("weak", 1, 1, n, in_session=True), Choice("strong", quorum, quorum, n, bound_s=bound_s)]

@@ -5,23 +5,27 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import count, permutations, product, starmap
 
+from kvstore.backends.cluster.encoding.unsupported import NOT_YET_SUPPORTED
 from kvstore.backends.credentials import Credentials
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
-from kvstore.errors import KvstoreError
-from kvstore.loadtest.levels.choices import Choice, choices_for
+from kvstore.errors import KvstoreError, Unsupported
+from kvstore.loadtest.levels.choices import Choice, choices_for, session_and_bounded_choices
 from kvstore.loadtest.levels.members import Members
-from kvstore.loadtest.levels.samples import Samples, is_violation, percentile
+from kvstore.loadtest.levels.requests import Requests
+from kvstore.loadtest.levels.samples import ChoiceSamples, Samples, breaks_bound, is_violation, percentile
+from kvstore.loadtest.levels.settings import Settings
+from kvstore.loadtest.levels.workload_sender import WorkloadSender
+from kvstore.tools.progress import Progress
 from kvstore.values import Value, Written
 
-USERS = 10
 PROBE_INTERVAL_S = 0.1
-"""The shortest mean time between a user's writes. Ten users send at most about 100 writes and 100 reads a second."""
+"""The shortest mean time between a user's probes. Ten users send at most about 100 probes a second."""
 TIMEOUT_S = 5.0
 WRITES_PER_KEY = 10
 """Most writes replace a value, as in an application, and the keys still spread over all partitions."""
@@ -49,7 +53,12 @@ class _Probe:
 @dataclass
 class _Key:
     name: str
-    writes: int = 0
+    acknowledged_s: list[float] = field(default_factory=list)
+    """The time at which each write was acknowledged. The first byte of a value is the number of its write, from 1."""
+
+    def missed_by(self, value: Value | None) -> list[float]:
+        """Return the times of the writes that are newer than the result of a read."""
+        return self.acknowledged_s[value.value[0] if value and value.value else 0 :]
 
 
 class _User:
@@ -65,27 +74,27 @@ class _User:
         return self._keys.pop((probe.choice, probe.writer), None) or _Key(next(self._names))
 
     def keep_key(self, probe: _Probe, key: _Key) -> None:
-        if key.writes < WRITES_PER_KEY:
+        if len(key.acknowledged_s) < WRITES_PER_KEY:
             self._keys[probe.choice, probe.writer] = key
 
 
 class Measurement:
     """One run. `samples` has what was measured so far, also after run() has been cancelled."""
 
-    def __init__(self, members: Members, credentials: Credentials, prefix: str) -> None:
+    def __init__(self, members: Members, credentials: Credentials, prefix: str, settings: Settings) -> None:
         self.samples = Samples()
+        self._settings = settings
+        self._workload: WorkloadSender | None = None
+        self._run_prefix = prefix
         self._members = members
         self._credentials = credentials
         self._prefix = f"{prefix}levels/"
         self._pairs = list(permutations(members.addresses, 2)) or list(_ring(list(members.addresses)))
         self._is_stopping = False
 
-    async def run(self, seconds: float, users: int, show_progress: Callable[[float], None]) -> None:
-        """Measure for `seconds`, but at least until each choice has been tried at each delay.
-
-        `show_progress` is called with the elapsed seconds.
-        """
-        task = asyncio.create_task(self._run(seconds, users, show_progress))
+    async def run(self, progress: Progress) -> None:
+        """Measure for the planned time, but at least until each choice has been tried at each delay."""
+        task = asyncio.create_task(self._run(progress))
         try:
             await asyncio.shield(task)
         except asyncio.CancelledError:
@@ -95,11 +104,14 @@ class Measurement:
             raise
         self.samples.is_complete = True
 
-    async def _run(self, seconds: float, user_count: int, show_progress: Callable[[float], None]) -> None:
-        samples = self.samples
+    async def _run(self, progress: Progress) -> None:
+        samples, seconds, user_count = self.samples, self._settings.seconds, self._settings.users
         async with AsyncExitStack() as stack:
             users = [_User(await self._connect(stack), f"{self._prefix}{number}/") for number in range(user_count)]
             await asyncio.gather(*(self._warm_up(client) for user in users for client in user.clients.values()))
+            samples.choices.update({choice: ChoiceSamples() for choice in await self._choices(users[0])})
+            if (workload := self._settings.workload) is not None:
+                self._workload = WorkloadSender(workload, list(samples.choices), self._run_prefix)
             samples.replication_ms = await self._replication_ms(users[0])
             unit_ms = max(samples.replication_ms or 0, REPLICATION_MS_MIN)
             samples.delays_ms = tuple(round(float(f"{factor * unit_ms:.2g}")) for factor in DELAY_FACTORS)
@@ -111,7 +123,8 @@ class Measurement:
                 for probe in probes:
                     next_s = time.perf_counter() + PROBE_INTERVAL_S * random.uniform(0.5, 1.5)
                     await self._send(user, probe)
-                    show_progress(time.perf_counter() - began_s)
+                    done_s = min(time.perf_counter() - began_s, seconds)
+                    progress.show(f"measuring the levels: {done_s:.0f} of {seconds:.0f} s", done_s, seconds)
                     await asyncio.sleep(next_s - time.perf_counter())
 
             await asyncio.gather(*map(work, users))
@@ -132,6 +145,18 @@ class Measurement:
         with suppress(KvstoreError):
             await client.get(f"{self._prefix}warm-up", consistency="weak")
 
+    async def _choices(self, user: _User) -> list[Choice]:
+        """Return the choices to measure. A bounded read at each node shows whether all members have this release."""
+        n, bound_s = self._members.n, self._settings.bound_s
+        for client in user.clients.values():
+            try:
+                await client.get(f"{self._prefix}warm-up", max_staleness=bound_s)
+            except KvstoreError as error:
+                if isinstance(error, Unsupported) or error.code == NOT_YET_SUPPORTED:
+                    self.samples.upgrade_refusal = error.detail
+                    return choices_for(n)
+        return [*choices_for(n), *session_and_bounded_choices(n, bound_s)]
+
     async def _replication_ms(self, user: _User) -> float | None:
         """Return the time after which 90% of writes with w=1 are visible at another node, or None if all fail."""
         times_ms: list[float] = []
@@ -149,7 +174,7 @@ class Measurement:
 
     def _schedule(self, end_s: float) -> Iterator[_Probe]:
         """Yield rounds of all choices and delays in random order, so that a drift in load affects all alike."""
-        cases = list(enumerate(product(choices_for(self._members.n), self.samples.delays_ms)))
+        cases = list(enumerate(product(self.samples.choices, self.samples.delays_ms)))
         for round_number in count():
             random.shuffle(cases)
             for offset, (choice, delay_ms) in cases:
@@ -159,33 +184,46 @@ class Measurement:
 
     async def _send(self, user: _User, probe: _Probe) -> None:
         choice, key = probe.choice, user.take_key(probe)
-        samples = self.samples.choices[choice]
-        w, r = (choice.w, choice.r) if choice.level == "weak" else (None, None)
-        key.writes += 1
+        samples, requests = self.samples.choices[choice], Requests(choice)
+        writer, reader = user.clients[probe.writer], user.clients[probe.reader]
+        content = bytes([len(key.acknowledged_s) + 1]) + random.randbytes(self._settings.value_bytes - 1)
         try:
+            if choice.bound_s is not None:  # Otherwise the node would have no result in memory that can become stale.
+                began_s = time.perf_counter()
+                self._check_bound(probe, key, began_s, await requests.get(reader, key.name))
             began_s = time.perf_counter()
-            written = await user.clients[probe.writer].put(key.name, str(key.writes), consistency=choice.level, w=w)
-            acknowledged_s = time.perf_counter()
+            written = await requests.put(writer, key.name, content)
+            key.acknowledged_s.append(acknowledged_s := time.perf_counter())
             samples.write_ms.append(1000 * (acknowledged_s - began_s))
             if probe.delay_ms:
                 await asyncio.sleep(probe.delay_ms / 1000)
                 self.samples.late_ms.append(1000 * (time.perf_counter() - acknowledged_s) - probe.delay_ms)
             began_s = time.perf_counter()
-            value = await user.clients[probe.reader].get(key.name, consistency=choice.level, r=r)
+            value = await requests.get(reader, key.name)
             samples.read_ms.append(1000 * (time.perf_counter() - began_s))
-        except KvstoreError as error:  # The key is not used again, because a failed write may still replace its value.
+            self._check_bound(probe, key, began_s, value)
+            self._record(probe, key, written, value, is_stale=value is None or value.value != content)
+            user.keep_key(probe, key)  # After a failed write, it is dropped, because that write may still take effect.
+            if self._workload is not None:
+                await self._workload.send(reader, choice, samples)
+        except KvstoreError as error:
             samples.errors[error.code] += 1
-            return
-        self._record(probe, key, written, value)
-        user.keep_key(probe, key)
 
-    def _record(self, probe: _Probe, key: _Key, written: Written, value: Value | None) -> None:
+    def _check_bound(self, probe: _Probe, key: _Key, began_s: float, value: Value | None) -> None:
+        bound_s = probe.choice.bound_s
+        if bound_s is None or not (missed := key.missed_by(value)):
+            return
+        if breaks_bound(bound_s, missed_s := began_s - missed[0], value):
+            age = f", and its receipt had age={value.receipt.age}" if value and value.receipt else ""
+            self.samples.choices[probe.choice].add_violation(
+                f"a read of {key.name} at {probe.reader} missed a write that was {missed_s:.3f} s old{age}"
+            )
+
+    def _record(self, probe: _Probe, key: _Key, written: Written, value: Value | None, *, is_stale: bool) -> None:
         samples = self.samples.choices[probe.choice]
-        is_stale = value is None or value.value != str(key.writes).encode()
-        if is_stale and is_violation(probe.choice, written, value):
-            samples.violations += 1
+        if is_stale and probe.choice.bound_s is None and is_violation(probe.choice, written, value):
             found = f"version {value.version}" if value else "no value"
-            samples.first_violation = samples.first_violation or (
+            samples.add_violation(
                 f"{probe.writer} acknowledged version {written.version} of {key.name}, and a read at {probe.reader} "
                 f"{probe.delay_ms} ms later returned {found}"
             )
@@ -204,10 +242,10 @@ def _ring(names: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 async def _invisible_ms(writer: AsyncClient, reader: AsyncClient, key: str) -> float:
     """Write a new key, and return the time from the acknowledgement to the start of the first read that finds it."""
-    await writer.put(key, "", consistency="weak")
+    await writer.put(key, "", consistency="weak", w=1)
     acknowledged_s = time.perf_counter()
     while (waited_ms := 1000 * (time.perf_counter() - acknowledged_s)) < REPLICATION_MS_MAX:
-        if await reader.get(key, consistency="weak") is not None:
+        if await reader.get(key, consistency="weak", r=1) is not None:
             break
         await asyncio.sleep(POLL_INTERVAL_S)
     return waited_ms

@@ -11,7 +11,8 @@ from pygal.style import Style
 from kvstore.loadtest.levels import table
 from kvstore.loadtest.levels.result import ChoiceResult, Result
 
-COLORS = {"none": "#b45309", "not stale": "#1d4ed8", "linearizable": "#1d4ed8"}
+GUARANTEE_COLOR = "#1d4ed8"
+COLORS = {"none": "#b45309", "within bound": "#b45309"}
 VIOLATION_COLOR = "#b91c1c"
 STYLE = f"""
 body {{ font: 15px/1.5 system-ui, sans-serif; color: #1f2937; background: #fff; max-width: 1120px; margin: 2em auto;
@@ -23,6 +24,7 @@ td {{ padding-block: .3em; border-top: 1px solid #d1d5db; }}
 tr > :first-child, tr > :last-child {{ text-align: left; }}
 .violated, .inconclusive, .problem {{ color: {VIOLATION_COLOR}; overflow-wrap: anywhere; }}
 #plot {{ display: grid; grid-template-columns: repeat(auto-fill, minmax(260px, 1fr)); gap: 1em .5em; }}
+pre {{ background: #f3f4f6; padding: .7em; white-space: pre-wrap; overflow-wrap: anywhere; }}
 figure {{ margin: 0; }}
 figcaption {{ text-align: center; }}
 """
@@ -33,6 +35,9 @@ def render_report(result: Result) -> str:
     header = "".join(f"<tr>{_elements('th', row)}</tr>" for row in rows[: table.HEADER_ROWS])
     body = "".join(f"<tr>{_elements('td', row)}</tr>" for row in rows[table.HEADER_ROWS :])
     panels = "".join(_panel(choice) for choice in result.choices if any(point.reads for point in choice.staleness))
+    advice = ""
+    if (recommendation := result.recommendation) is not None:
+        advice = f"<p>{escape(table.advice(recommendation))}</p><pre>{escape(recommendation.command)}</pre>"
     return f"""<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -44,6 +49,7 @@ def render_report(result: Result) -> str:
 <p class="{result.verdict}"><strong>{escape(table.headline(result))}</strong></p>
 <p>{escape(table.setup(result))}</p>
 {_elements("p", table.problems(result), ' class="problem"')}
+{advice}
 <div class="table"><table><thead>{header}</thead><tbody>{body}</tbody></table></div>
 <ul>{_elements("li", table.legend(result))}</ul>
 <h2>Stale reads by the delay after the write</h2>
@@ -65,7 +71,7 @@ def _panel(choice: ChoiceResult) -> str:
         foreground_subtle="#d1d5db",
         guide_stroke_color="#e5e7eb",
         major_guide_stroke_color="#e5e7eb",
-        colors=[VIOLATION_COLOR if choice.violations else COLORS[choice.guarantee]],
+        colors=[VIOLATION_COLOR if choice.violations else COLORS.get(choice.guarantee, GUARANTEE_COLOR)],
         opacity=0.15,
         font_family="system-ui, sans-serif",
         label_font_size=12,

@@ -7,9 +7,11 @@ from typing import Literal
 
 from msgspec import Struct
 
-from kvstore.loadtest.levels.choices import Choice, choices_for
+from kvstore.loadtest.levels.choices import NEVER_STALE, Choice
 from kvstore.loadtest.levels.members import Members
+from kvstore.loadtest.levels.recommendation import Recommendation, recommend
 from kvstore.loadtest.levels.samples import Samples, percentile
+from kvstore.loadtest.levels.settings import Settings
 
 ERROR_SHARE_MAX = 0.01
 """Failed requests have no latency, so a choice with more of them than this has no meaningful p99."""
@@ -62,23 +64,39 @@ class Result(Struct, frozen=True):
     same_node_reads: int
     choices: list[ChoiceResult]
     warnings: list[str]
+    workload: str | None
+    recommendation: Recommendation | None
+    """Only a valid run has one."""
 
 
-def summarize(samples: Samples, members: Members, users: int) -> Result:
-    choices = [_choice_result(choice, samples, members) for choice in choices_for(members.n)]
+def summarize(samples: Samples, members: Members, settings: Settings) -> Result:
+    choices = [_choice_result(choice, samples, members) for choice in samples.choices]
     verdict, reason = _judge(choices, samples.is_complete)
+    recommendation = None
+    if verdict == "valid":
+        medians_ms = [(choice.reads.median_ms or 0, choice.writes.median_ms or 0) for choice in choices]
+        recommendation = recommend(
+            dict(zip(samples.choices, medians_ms, strict=True)), settings.reads_percent, settings.policy_arguments
+        )
     return Result(
         verdict=verdict,
         reason=reason,
         n=members.n,
         nodes=list(members.addresses),
-        users=users,
+        users=settings.users,
         seconds=round(samples.seconds, 1),
         replication_ms=None if samples.replication_ms is None else round(samples.replication_ms, 1),
         delays_ms=list(samples.delays_ms),
         same_node_reads=samples.same_node_reads,
         choices=choices,
-        warnings=[*_node_warnings(samples, members), *_exception_warnings(choices), *_bottleneck_warnings(samples)],
+        warnings=[
+            *_upgrade_warnings(samples),
+            *_node_warnings(samples, members),
+            *_exception_warnings(choices),
+            *_bottleneck_warnings(samples),
+        ],
+        workload=settings.description,
+        recommendation=recommendation,
     )
 
 
@@ -93,8 +111,8 @@ def _choice_result(choice: Choice, samples: Samples, members: Members) -> Choice
         guarantee=choice.guarantee,
         write_failures_tolerated=choice.failures_tolerated_by_writes(len(members.names)),
         read_failures_tolerated=choice.n - choice.r,
-        writes=_latency(own.write_ms),
-        reads=_latency(own.read_ms),
+        writes=_latency(own.workload_write_ms or own.write_ms),
+        reads=_latency(own.workload_read_ms or own.read_ms),
         staleness=[Staleness(ms, reads, stale, stale / reads if reads else None) for ms, reads, stale in counts],
         errors=dict(own.errors),
         violations=own.violations,
@@ -107,8 +125,11 @@ def _latency(times_ms: Sequence[float]) -> Latency:
 
 
 def _judge(choices: Sequence[ChoiceResult], is_complete: bool) -> tuple[Verdict, str]:
-    if violated := ", ".join(choice.name for choice in choices if choice.violations):
-        return "violated", f"Reads were stale although R + W > N: {violated}."
+    violated = [choice for choice in choices if choice.violations]
+    if overlapping := ", ".join(choice.name for choice in violated if choice.guarantee in NEVER_STALE):
+        return "violated", f"Reads were stale although R + W > N: {overlapping}."
+    if violated:
+        return "violated", f"Reads broke their session or bound: {', '.join(choice.name for choice in violated)}."
     if not is_complete:
         return "inconclusive", "The run was interrupted."
     if failing := ", ".join(choice.name for choice in choices if _fails_often(choice)):
@@ -121,6 +142,14 @@ def _judge(choices: Sequence[ChoiceResult], is_complete: bool) -> tuple[Verdict,
 def _fails_often(choice: ChoiceResult) -> bool:
     errors = sum(choice.errors.values())
     return errors > ERROR_SHARE_MAX * (errors + choice.writes.count + choice.reads.count)
+
+
+def _upgrade_warnings(samples: Samples) -> Iterator[str]:
+    if samples.upgrade_refusal:
+        yield (
+            "The rows for sessions and bounded staleness were skipped, because the cluster is not fully upgraded. "
+            f'Until it is, a policy cannot set the consistency either. A node said: "{samples.upgrade_refusal}"'
+        )
 
 
 def _node_warnings(samples: Samples, members: Members) -> Iterator[str]:
@@ -145,7 +174,8 @@ def _node_warnings(samples: Samples, members: Members) -> Iterator[str]:
 
 def _exception_warnings(choices: Sequence[ChoiceResult]) -> Iterator[str]:
     for choice in choices:
-        if choice.guarantee != "none" and sum(point.stale for point in choice.staleness) > choice.violations:
+        may_be_stale = choice.guarantee in ("none", "within bound")
+        if not may_be_stale and sum(point.stale for point in choice.staleness) > choice.violations:
             yield (
                 f"Some stale reads with {choice.name} are not violations, because the membership changed, the write "
                 "reached no replica, or an earlier write had a later timestamp."

@@ -10,11 +10,16 @@ from dataclasses import dataclass, field
 from kvstore.loadtest.levels.choices import Choice
 from kvstore.values import Receipt, Value, Written
 
+AGE_RESOLUTION_S = 0.001
+"""A receipt gives the age in whole milliseconds."""
+
 
 @dataclass
 class ChoiceSamples:
     write_ms: list[float] = field(default_factory=list)
     read_ms: list[float] = field(default_factory=list)
+    workload_write_ms: list[float] = field(default_factory=list)
+    workload_read_ms: list[float] = field(default_factory=list)
     reads: Counter[int] = field(default_factory=Counter)
     """The number of reads that count towards the share of stale reads, by the delay in milliseconds."""
     stale: Counter[int] = field(default_factory=Counter)
@@ -23,10 +28,17 @@ class ChoiceSamples:
     violations: int = 0
     first_violation: str | None = None
 
+    def add_violation(self, description: str) -> None:
+        self.violations += 1
+        self.first_violation = self.first_violation or description
+
 
 @dataclass
 class Samples:
     choices: defaultdict[Choice, ChoiceSamples] = field(default_factory=lambda: defaultdict(ChoiceSamples))
+    """The samples of each choice, in the order of the table."""
+    upgrade_refusal: str | None = None
+    """The error with which a node refused a feature of this release, because a member runs the previous one."""
     delays_ms: tuple[int, ...] = ()
     replication_ms: float | None = None
     same_node_reads: int = 0
@@ -52,7 +64,17 @@ def is_violation(choice: Choice, written: Written, stale: Value | None) -> bool:
         return False
     if choice.level == "strong":
         return True
-    if write.unreplicated or choice.r + choice.w <= max(choice.n, write.n or 0, read.n or 0):
+    overlaps = not write.unreplicated and choice.r + choice.w > max(choice.n, write.n or 0, read.n or 0)
+    if not overlaps and not choice.in_session:
         return False
     # If two nodes with different clocks took the writes, the earlier write can have the higher version, and then wins.
     return stale is None or stale.version < written.version
+
+
+def breaks_bound(bound_s: float, missed_s: float, stale: Value | None) -> bool:
+    """Return whether a bounded read was older than its bound, or than the age in its receipt.
+
+    The read began `missed_s` seconds after the acknowledgement of the oldest write that it missed.
+    """
+    age_s = stale.receipt.age if stale and stale.receipt else None
+    return missed_s > bound_s or (age_s is not None and missed_s > age_s + AGE_RESOLUTION_S)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.loadtest.levels.choices import GUARANTEES
+from kvstore.loadtest.levels.recommendation import Recommendation
 from kvstore.loadtest.levels.result import Latency, Result, Staleness
 
 HEADER_ROWS = 2
@@ -19,7 +20,18 @@ def setup(result: Result) -> str:
     if result.replication_ms is not None and len(result.nodes) > 1:
         time = f"about {result.replication_ms:.0f} ms" if result.replication_ms >= 1 else "under 1 ms"
         text += f" Replication time: {time}."
-    return text
+    return f"{text} {result.workload}" if result.workload else text
+
+
+def advice(recommendation: Recommendation) -> str:
+    """Return the paragraph that introduces the recommended command."""
+    strong = "" if recommendation.choice == "strong" else f", and {recommendation.strong_latency_ms:g} ms with strong"
+    return (
+        f"With {recommendation.reads_percent:g}% reads, the fastest choice that is never stale is "
+        f"{recommendation.choice}. Its weighted p50 is {recommendation.latency_ms:g} ms{strong}. "
+        f"{recommendation.cost} To make it the default, run this with your application's prefix and a token that "
+        "may administer it:"
+    )
 
 
 def rows(result: Result) -> list[list[str]]:
@@ -68,6 +80,12 @@ def legend(result: Result) -> Iterator[str]:
     yield "DOWN is how many of a key's replicas may be down for writes and for reads."
     used = {choice.guarantee for choice in result.choices}
     yield from (f'"{name}" means that {meaning}.' for name, meaning in GUARANTEES.items() if name in used)
+    if "within bound" in used:
+        yield "A bounded read is fast only at a node that has read the key within the bound. " + (
+            "Its latency here is that of the workload at a low rate, and falls if keys are read more often."
+            if result.workload
+            else "Here, the node read each key just before the write."
+        )
 
 
 def _latency(latency: Latency) -> str:

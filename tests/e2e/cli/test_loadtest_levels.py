@@ -1,6 +1,7 @@
 """`kvstore loadtest --profile levels` tells the choices apart, and reports only real violations."""
 
 import json
+import shlex
 import signal
 from contextlib import ExitStack
 from itertools import permutations
@@ -9,6 +10,7 @@ import pytest
 from yarl import URL
 
 import kvstore
+from tests.e2e.cluster.mixed_cluster import PREVIOUS_RELEASE, MixedCluster, unpack_release
 from tests.e2e.verify.faulty_node import FaultyNode
 from tests.support.cli_runner import Cli, wait_for_stderr
 from tests.support.cluster_harness import ClusterHarness
@@ -65,7 +67,13 @@ def test_choices_differ_between_distant_nodes_found_from_one_endpoint(tmp_path):
         "weak w=1 r=2": ("none", 2, 1),
         "weak w=1 r=1": ("none", 2, 2),
         "eventual": ("none", 2, 2),
+        "weak session": ("own writes", 2, 2),
+        "bounded 1s": ("within bound", 1, 1),
     }
+    bounded, session = choices.pop("bounded 1s"), choices.pop("weak session")
+    assert bounded["reads"]["median_ms"] < choices["strong"]["reads"]["median_ms"]
+    assert stale_reads(bounded)
+    assert not stale_reads(session)
     for choice in choices.values():
         for kind, replicas in (("writes", choice["w"]), ("reads", choice["r"])):
             if replicas > 1:
@@ -88,11 +96,14 @@ def test_broken_quorum_is_a_violation(tmp_path, bug, users):
     assert b"VIOLATED: Reads were stale although R + W > N" in run.out
     _, choices = saved(tmp_path)
     assert any(choice["violations"] for choice in choices.values() if choice["level"] == "weak")
+    assert choices["weak session"]["violations"]
+    assert choices["bounded 1s"]["violations"]
+    assert b"kvstore policy update" not in run.out
     assert not any(choice["violations"] for choice in choices.values() if choice["guarantee"] == "none")
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("nodes", "n", "count"), [(1, 1, 3), (3, 1, 3), (3, 2, 5), (5, 3, 8), (5, 5, 8)])
+@pytest.mark.parametrize(("nodes", "n", "count"), [(1, 1, 5), (3, 1, 5), (3, 2, 7), (5, 3, 10), (5, 5, 10)])
 def test_choices_follow_from_the_number_of_replicas(tmp_path, nodes, n, count):
     with ClusterHarness(tmp_path, nodes, replicas=n) as cluster:
         run = Cli([cluster.url("n1")])(*levels(tmp_path))
@@ -146,8 +157,9 @@ def test_report_shows_a_plot_of_each_choice_without_the_network(tmp_path):
         page, requests = browser.new_page(), []
         page.on("request", lambda request: requests.append(request.url))
         page.goto(url := (tmp_path / "report.html").as_uri())
-        assert page.locator("tbody tr").count() == 8
-        assert [figure.locator("circle.dot").count() for figure in page.locator("figure").all()] == [4] * 8
+        assert page.locator("tbody tr").count() == 10
+        assert [figure.locator("circle.dot").count() for figure in page.locator("figure").all()] == [4] * 10
+        assert page.locator("pre").inner_text() == run.out.decode().splitlines()[-1]
     assert requests == [url]
 
 
@@ -156,3 +168,56 @@ def test_local_file_has_no_levels(tmp_path):
     run = Cli([f"file:{tmp_path / 'app.db'}"])(*levels(tmp_path))
     assert run.code == 2
     assert "needs a kvstore cluster" in run.err
+
+
+class RecordingProxy(FaultyNode):
+    """Records the method, the key and the body size of each request for a workload's key."""
+
+    def __init__(self, target):
+        super().__init__(target, "none")
+        self.requests = []
+
+    async def _serve(self, request):
+        if "/keys/" in request.path:
+            self.requests.append((request.method, request.path, request.content_length))
+        return await super()._serve(request)
+
+
+@pytest.mark.extended
+def test_workload_is_obeyed_and_the_recommended_command_runs(tmp_path):
+    workload = "--keys=500", "--value-bytes=2048", "--reads=80", "--distribution=zipf", "--max-staleness=3s"
+    with ClusterHarness(tmp_path) as cluster, RecordingProxy(cluster.url("n1")) as proxy:
+        run = Cli([])(*levels(tmp_path, "3"), *workload, "--prefix=my app/", f"--endpoints={proxy.url}")
+        assert run.code == 0, (run.out, run.err)
+        program, *arguments = shlex.split(run.out.decode().splitlines()[-1])
+        assert (program, f"--endpoints {proxy.url}" in " ".join(arguments)) == ("kvstore", True)
+        assert Cli([])(*arguments).code == 0
+        result, choices = saved(tmp_path)
+        chosen = choices[result["recommendation"]["choice"]]
+        with kvstore.connect(cluster.endpoints, timeout=30) as client:
+            assert not list(client.list("", consistency="weak", r="all"))
+            write, read = client.put("my app/k", "v").receipt, client.get("my app/k").receipt
+    assert (write.level, write.needed, read.needed) == (chosen["level"], chosen["w"], chosen["r"])
+    assert "bounded 3s" in choices
+    sizes = [size for method, _, size in proxy.requests if method == "PUT"]
+    assert set(sizes) == {2048}
+    assert 0.05 < len(sizes) / len(proxy.requests) < 0.4
+
+
+@pytest.mark.extended
+def test_sessions_and_bounds_are_skipped_while_a_member_runs_the_previous_release(tmp_path):
+    cluster = MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path))
+    cluster.old = {"n3"}
+    with cluster:
+        run = Cli(cluster.endpoints)(*levels(tmp_path))
+    assert run.code == 0, (run.out, run.err)
+    result, choices = saved(tmp_path)
+    assert len(choices) == 8
+    assert "were skipped" in result["warnings"][0]
+    assert "still run 0.6.0: n3" in result["warnings"][0]
+
+
+@pytest.mark.parametrize("option", ["--consistency=weak", "-r=1", "-w=1", "--workload=e"])
+def test_option_that_levels_cannot_obey_is_refused(tmp_path, option):
+    run = Cli([f"file:{tmp_path / 'app.db'}"])(*levels(tmp_path), *option.split("="))
+    assert (run.code, f"--profile levels cannot be combined with {option.split('=')[0]}" in run.err) == (2, True)

@@ -2,10 +2,12 @@
 
 import pytest
 
-from kvstore.loadtest.levels.choices import Choice
+from kvstore.loadtest.levels.choices import Choice, choices_for, session_and_bounded_choices
 from kvstore.loadtest.levels.members import Members
+from kvstore.loadtest.levels.recommendation import recommend
 from kvstore.loadtest.levels.result import Staleness, summarize
-from kvstore.loadtest.levels.samples import Samples, is_violation
+from kvstore.loadtest.levels.samples import Samples, breaks_bound, is_violation
+from kvstore.loadtest.levels.settings import Settings
 from kvstore.loadtest.levels.table import percent
 from kvstore.values import Receipt, Value, Written
 
@@ -24,6 +26,7 @@ STRONG = Choice("strong", 2, 2, 3)
         (OVERLAPPING, Receipt(epoch=1), "1", False),
         (STRONG, Receipt(), "3", True),
         (Choice("weak", 2, 1, 3), Receipt(), None, False),
+        (Choice("weak", 1, 1, 3, in_session=True), Receipt(), "1", True),
         (Choice("eventual", 1, 1, 1), Receipt(), None, True),
         (Choice("eventual", 1, 1, 1), Receipt(unreplicated=True), None, False),
     ],
@@ -36,10 +39,39 @@ def test_stale_read_is_a_violation_unless_an_exception_applies(choice, receipt, 
 @pytest.mark.parametrize(("cpu_seconds", "late_ms", "warns"), [(1, 1, False), (9, 1, True), (1, 20, True)])
 def test_busy_load_generator_gets_a_warning(cpu_seconds, late_ms, warns):
     members = Members(2, ("n1", "n2"), {"n1": "", "n2": ""}, ())
-    result = summarize(Samples(seconds=10, cpu_seconds=cpu_seconds, late_ms=[late_ms]), members, 1)
+    result = summarize(
+        Samples(seconds=10, cpu_seconds=cpu_seconds, late_ms=[late_ms]), members, Settings(10, 1, None, ())
+    )
     assert any("bottleneck" in warning for warning in result.warnings) is warns
 
 
 @pytest.mark.parametrize(("stale", "text"), [(0, "0%"), (1, "0.1%"), (5000, "50%"), (9999, "99.9%"), (10_000, "100%")])
 def test_share_is_never_rounded_to_none_or_all(stale, text):
     assert percent(Staleness(0, 10_000, stale, stale / 10_000)) == text
+
+
+@pytest.mark.parametrize(
+    ("missed_s", "age", "expected"),
+    [(0.5, 0.6, False), (0.5, 0.2, True), (1.1, 1.2, True), (0.9, None, False), (1.1, None, True)],
+)
+def test_bounded_read_may_be_as_old_as_its_bound_and_its_receipt(missed_s, age, expected):
+    stale = age and Value("key", b"old", "1", "text/plain", receipt=Receipt(age=age))
+    assert breaks_bound(1, missed_s, stale) is expected
+
+
+@pytest.mark.parametrize(
+    ("reads", "latency_ms", "options", "cost"),
+    [
+        (95, 6.95, "weak -r one -w all", "Writes fail while any replica of their key is down"),
+        (5, 6.95, "weak -r all -w one", "An acknowledged write is lost if one disk fails"),
+        (50, 60, "strong -r quorum -w quorum", "Writes work with 1 of 3 replicas down"),
+    ],
+)
+def test_recommendation_is_the_fastest_choice_with_a_guarantee(reads, latency_ms, options, cost):
+    by_replicas = {1: 1, 2: 60, 3: 120}
+    choices = [*choices_for(3), *session_and_bounded_choices(3, 1)]
+    medians = {choice: (1 if choice.bound_s else by_replicas[choice.r], by_replicas[choice.w]) for choice in choices}
+    found = recommend(medians, reads, ["my app/"])
+    assert (found.latency_ms, found.strong_latency_ms) == (latency_ms, 60)
+    assert found.command == f"kvstore policy update --consistency {options} 'my app/'"
+    assert cost in found.cost
