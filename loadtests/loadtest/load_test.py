@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import secrets
 import signal
@@ -334,6 +335,7 @@ def prepare(environment: Environment, **_: Any) -> None:
     """Validate the options, credentials and thresholds, and exit before the test starts if any of them is invalid."""
     global _current_test  # noqa: PLW0603 - Locust has one environment a process
     _current_test = test = LoadTest.for_environment(environment)
+    inspect.stack()  # Locust calls this when it stops. The first call is slow, and would delay the requests in flight.
     if not test.is_worker:
         is_described = test.workload is not None
         environment.user_classes[:] = [

@@ -53,6 +53,11 @@ class KvUser(FastHttpUser):
             else ClientTransport(self.load_test, self.number)
         )
 
+    def stop(self, force: bool = False) -> bool:
+        """Start no further task. Locust kills a waiting user a moment later, and would not record a request by then."""
+        self.tasks = [lambda _: None]
+        return bool(super().stop(force))
+
     def on_stop(self) -> None:
         """Close the user's connections."""
         self.transport.close()
