@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+from collections import deque
 from collections.abc import Iterable, Sequence
 from html import escape
 from pathlib import Path
@@ -18,6 +19,8 @@ from kvstore.loadtest.verdict import BAD, LoadTestVerdict, request_table
 LOCUST_REPORT = "locust.html"
 POINTS_MAX = 300
 """More points would only hide each other, and a soak of a day has 86,400 seconds."""
+WINDOW_S = 10
+"""The period that the percentiles in Locust's history cover."""
 STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; color: #1f2937; background: #fff; max-width: 1000px; margin: 2em auto;
        padding: 0 1em; overflow-wrap: anywhere; }
@@ -136,15 +139,20 @@ def _history_points(history: Path) -> list[Point]:
     """Return the points of the seconds with load. Of several neighbours, only that with the highest p99 is kept."""
     if not history.exists():
         return []
+    points: list[Point] = []
+    window: deque[tuple[int, int]] = deque(maxlen=WINDOW_S + 1)
     with history.open(newline="", errors="replace") as file:
-        points = [
-            (float(row["Requests/s"]), float(row["50%"]), float(row["99%"]))
-            for row in csv.DictReader(file)
-            if (row["Type"], row["Name"]) == ("", "Aggregated")
-            and row["Total Request Count"]  # A Locust that was killed leaves half a row.
-            and row["User Count"] != "0"
-            and row["99%"] != "N/A"
-            and float(row["Requests/s"])
-        ]
+        for row in csv.DictReader(file):
+            # A Locust that was killed leaves half a row.
+            if (row["Type"], row["Name"]) != ("", "Aggregated") or not row["Total Request Count"]:
+                continue
+            now_s, count = int(row["Timestamp"]), int(row["Total Request Count"])
+            if window and count < window[-1][1]:  # Locust's page has started another test.
+                points.clear()
+                window.clear()
+            is_new = bool(window) and count > window[-1][1] and now_s > window[0][0]
+            window.append((now_s, count))
+            if is_new and row["99%"] != "N/A":  # Locust's own rate is seconds older than its percentiles.
+                points.append(((count - window[0][1]) / (now_s - window[0][0]), float(row["50%"]), float(row["99%"])))
     size = len(points) // POINTS_MAX + 1
     return [max(points[start : start + size], key=lambda point: point[2]) for start in range(0, len(points), size)]

@@ -58,7 +58,7 @@ def test_report_agrees_with_a_proxy(tmp_path: Path, processes: str) -> None:
         result = Cli([proxy.url])("loadtest", *options, "--", "ReadMostlyUser", "WriteHeavyUser")
     assert result.code == 0, result.out.decode() + result.err
     *rows, total = csv.DictReader((tmp_path / "stats_stats.csv").open())
-    html = (tmp_path / "report.html").read_text()
+    html = (tmp_path / "locust.html").read_text()
     in_html = json.JSONDecoder().raw_decode(re.split(r"window\.templateArgs = ", html)[1])[0]["requests_statistics"][-1]
     reported = Counter()
     for row in rows:

@@ -57,9 +57,9 @@ def test_report_escapes_the_text_of_users(tmp_path: Path) -> None:
 
 
 def test_plot_of_a_long_run_is_bounded_and_keeps_its_worst_second(tmp_path: Path) -> None:
-    rows = [f"5,,Aggregated,50,1,{7777 if second == 1234 else 2},{second}" for second in range(5000)]
-    header = "User Count,Type,Name,Requests/s,50%,99%,Total Request Count"
-    (tmp_path / "history.csv").write_text("\n".join([header, "0,,Aggregated,0,N/A,N/A,0", *rows, "5,,Aggregated,5"]))
+    rows = [f"{second},,Aggregated,1,{7777 if second == 1234 else 2},{50 * second}" for second in range(1, 5000)]
+    header = "Timestamp,Type,Name,50%,99%,Total Request Count"
+    (tmp_path / "history.csv").write_text("\n".join([header, "0,,Aggregated,N/A,N/A,0", *rows, "5000,,Aggregated,5"]))
     page = render_report(FAILED, tmp_path / "history.csv")
     assert "50: 7777" in page
     assert page.count('<g class="dots">') in range(POINTS_MAX, 2 * POINTS_MAX + 1)
