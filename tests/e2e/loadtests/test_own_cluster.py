@@ -70,7 +70,7 @@ def running(cli: Cli, *arguments: str, **variables: str) -> Iterator[subprocess.
 
 
 def wait_for_load(store: Store) -> None:
-    wait_until(lambda: any("User/" in key for key in store.contents()), "the users to write")
+    wait_until(lambda: any("WriteHeavyUser/" in key for key in store.contents()), "the users to write")
 
 
 @pytest.mark.parametrize("processes", ["1", "2"])
