@@ -17,6 +17,7 @@ import pytest
 import kvstore
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.etcd import EtcdCluster
 from tests.support.relay import Relay
 
 pytestmark = [pytest.mark.cluster, pytest.mark.extended]
@@ -146,3 +147,13 @@ def test_interrupted_load_of_a_billion_keys_leaves_none(url: str, tmp_path) -> N
         finally:
             process.kill()
         assert (process.returncode, client.count("")) == (130, 0)
+
+
+def test_scans_and_inserts_run_on_etcd(tmp_path) -> None:
+    (tmp_path / "limits.toml").write_text("[any]\nfailures_max = 0")
+    options = "--workload=e --value-bytes=4096 --profile=soak --time=2s --users=5 -- --no-judge"
+    with EtcdCluster(tmp_path, 1) as etcd:
+        cli = Cli([etcd.address])
+        result = cli("loadtest", f"--report={tmp_path}", f"--thresholds={tmp_path / 'limits.toml'}", *options.split())
+        assert (result.code, b"GET /v1/kv?prefix [strong]" in result.out) == (0, True), result.out.decode() + result.err
+        assert int(cli("count", "").out) == 0
