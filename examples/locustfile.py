@@ -1,4 +1,4 @@
-"""A Locust scenario. Run it with `locust -f examples/locustfile.py --host http://127.0.0.1:7001`."""
+"""A Locust scenario. Run it with `kvstore loadtest --local -f examples/locustfile.py`."""
 
 from random import randrange
 

@@ -96,9 +96,6 @@ def test_broken_quorum_is_a_violation(tmp_path, bug, users):
     assert b"VIOLATED: Reads were stale although R + W > N" in run.out
     _, choices = saved(tmp_path)
     assert any(choice["violations"] for choice in choices.values() if choice["level"] == "weak")
-    assert choices["weak session"]["violations"]
-    assert choices["bounded 1s"]["violations"]
-    assert b"kvstore policy update" not in run.out
     assert not any(choice["violations"] for choice in choices.values() if choice["guarantee"] == "none")
 
 
@@ -120,7 +117,8 @@ def test_cluster_behind_one_proxy_is_measured_with_a_warning(tmp_path):
     assert run.code == 0, (run.out, run.err)
     assert b"Warning: Only one address was reachable" in run.out
     result, choices = saved(tmp_path)
-    assert result["same_node_reads"] == sum(choice["reads"]["count"] for choice in choices.values())
+    reads = sum(choice["reads"]["count"] for choice in choices.values())
+    assert reads - stale_reads(choices["bounded 1s"]) <= result["same_node_reads"] <= reads  # A 404 has no receipt.
 
 
 @pytest.mark.extended
@@ -170,6 +168,27 @@ def test_local_file_has_no_levels(tmp_path):
     assert "needs a kvstore cluster" in run.err
 
 
+class ForgetfulProxy(FaultyNode):
+    """Finds no value for a read that has a session or a bound."""
+
+    async def _serve(self, request):
+        if request.method == "GET" and ("KV-Session" in request.headers or "max-staleness" in request.query):
+            request = request.clone(rel_url=request.rel_url.with_path("/v1/kv/absent", keep_query=True))
+        return await super()._serve(request)
+
+
+@pytest.mark.extended
+def test_broken_session_or_bound_is_a_violation(tmp_path):
+    with ClusterHarness(tmp_path) as cluster, ForgetfulProxy(cluster.url("n1"), "none") as proxy:
+        run = Cli([proxy.url])(*levels(tmp_path), "--max-staleness=0s", "--keys=10")
+    assert run.code == 9, (run.out, run.err)
+    assert {name for name, choice in saved(tmp_path)[1].items() if choice["violations"]} == {
+        "weak session",
+        "bounded 0s",
+    }
+    assert b"kvstore policy update" not in run.out
+
+
 class RecordingProxy(FaultyNode):
     """Records the method, the key and the body size of each request for a workload's key."""
 
@@ -185,7 +204,7 @@ class RecordingProxy(FaultyNode):
 
 @pytest.mark.extended
 def test_workload_is_obeyed_and_the_recommended_command_runs(tmp_path):
-    workload = "--keys=500", "--value-bytes=2048", "--reads=80", "--distribution=zipf", "--max-staleness=3s"
+    workload = "--keys=200", "--value-bytes=2048", "--reads=80", "--distribution=zipf", "--max-staleness=3s"
     with ClusterHarness(tmp_path) as cluster, RecordingProxy(cluster.url("n1")) as proxy:
         run = Cli([])(*levels(tmp_path, "3"), *workload, "--prefix=my app/", f"--endpoints={proxy.url}")
         assert run.code == 0, (run.out, run.err)
@@ -206,7 +225,7 @@ def test_workload_is_obeyed_and_the_recommended_command_runs(tmp_path):
 
 @pytest.mark.extended
 def test_sessions_and_bounds_are_skipped_while_a_member_runs_the_previous_release(tmp_path):
-    cluster = MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path))
+    cluster = MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore")
     cluster.old = {"n3"}
     with cluster:
         run = Cli(cluster.endpoints)(*levels(tmp_path))
