@@ -25,9 +25,9 @@ class Completion:
             self._master = runner
             self._watching = gevent.spawn(self._watch, runner)
 
-    def reach_end(self, users: int) -> None:
-        """Record that the load has run for as long as planned, and how many users were still running."""
-        self._has_reached_end, self._had_users_at_end = True, users > 0
+    def reach_end(self, *, has_users: bool = True) -> None:
+        """Record that the load has run for as long as planned, and whether users were still running."""
+        self._has_reached_end, self._had_users_at_end = True, has_users
 
     def stop_load(self) -> None:
         """Look at the workers for the last time before they are told to stop, which makes them leave the master."""

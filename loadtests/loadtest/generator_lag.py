@@ -10,6 +10,8 @@ import time
 
 import gevent
 
+from kvstore.loadtest.steps import ADD_GENERATORS
+
 TICK_S = 0.05
 LAG_S_MAX = 0.01
 """A second counts as slow if the timers are later than this on average, which is several times a local request."""
@@ -41,5 +43,5 @@ def bottleneck_warning(seconds: float, slow_seconds: float) -> str | None:
         return None
     return (
         f"The load generator was the bottleneck for {slow_seconds:.0f} of {seconds:.0f} s, so the latencies are too "
-        "high and the rate is too low. Use more --processes if there are idle cores, and otherwise more machines."
+        f"high and the rate is too low. {ADD_GENERATORS}"
     )

@@ -26,6 +26,8 @@ from kvstore.client.stores import member_addresses
 from kvstore.loadtest.completion import Completion
 from kvstore.loadtest.generator_lag import LagMeter, bottleneck_warning
 from kvstore.loadtest.node_selector import NodeSelector
+from kvstore.loadtest.pacing import Pacing
+from kvstore.loadtest.plain_http import ConnectionPool
 from kvstore.loadtest.profiles import DEFAULT_USERS, PROFILES
 from kvstore.loadtest.ramp import Ramp
 from kvstore.loadtest.request_names import MIX_KEYS, MIX_VALUE_BYTES, WORKLOAD_USER
@@ -66,6 +68,8 @@ OPTIONS: dict[str, tuple[Any, str]] = {
     "thresholds": (str(DEFAULT_FILE), "The TOML file with the latency and failure limits."),
     "threshold-profile": ("", f"The shape of the load ({', '.join(PROFILES)}). It also selects the thresholds."),
     "described-workload": ("", "The workload, as JSON. `kvstore loadtest` sets it, and loads its keys."),
+    "request-rate": (0.0, "Send this many requests a second, in place of a number of users."),
+    "p99-ms": (0.0, "The latency limit of the profile capacity."),
     "verdict": ("", "A file to write the verdict to, as JSON."),
 }
 """The default and help text of each option. Each has an environment variable too, such as LOADTEST_VALUE_BYTES."""
@@ -74,6 +78,7 @@ IS_TARGET_FIXED = "LOADTEST_FIXED_TARGET" in os.environ
 FIXED_OPTIONS = ("nodes", "described_workload", "key_prefix", "check_everything", "thresholds", "verdict")
 """The options that Locust's web page then cannot change."""
 HIDDEN_OPTIONS = {
+    *("request_rate", "p99_ms"),
     *(FIXED_OPTIONS if IS_TARGET_FIXED else ("described_workload",)),
     *(("keys", "value_bytes", "counters", "locks") if "LOADTEST_DESCRIBED_WORKLOAD" in os.environ else ()),
     *(
@@ -117,6 +122,7 @@ class LoadTest:
         self.lag = LagMeter()
         self.completion = Completion()
         self.ramp = Ramp()
+        self.pacing = Pacing(environment)
         self._measuring_lag: gevent.Greenlet | None = None
         self._fixed = {name: getattr(self.options, name) for name in (*FIXED_OPTIONS, *CREDENTIAL_OPTIONS)}
 
@@ -151,6 +157,10 @@ class LoadTest:
     def credentials(self) -> Credentials:
         """The credentials from the options and the KVSTORE_* variables. Raises ValueError if they are invalid."""
         return Credentials.resolve(os.environ, **{name: getattr(self.options, name) for name in CREDENTIAL_OPTIONS})
+
+    @cached_property
+    def connections(self) -> ConnectionPool:
+        return ConnectionPool(self.credentials)
 
     @cached_property
     def nodes(self) -> NodeSelector:
@@ -202,6 +212,7 @@ class LoadTest:
                     self.credentials,
                     f"{prefix}verify/",
                     runs_all=self.options.check_everything,
+                    is_light=self.pacing.is_search,
                 )
         self.prefix = getattr(self.options, RUN_PREFIX_OPTION)
 
@@ -209,6 +220,8 @@ class LoadTest:
         """Complete the statistics: a worker sends its last ones, and the master waits for the consistency check."""
         if self._measuring_lag is not None:
             self._measuring_lag.kill()
+        self.pacing.end()
+        self.connections.close()
         if isinstance(runner := self.environment.runner, WorkerRunner):
             # Locust sends the last seconds of a worker's statistics only after the master has judged the test.
             data: dict[str, Any] = {}
@@ -241,13 +254,29 @@ class LoadTest:
         if self.environment.runner is not None and self.environment.runner.exceptions:
             problems.append("Simulated users raised exceptions. See Locust's log or its exceptions CSV file.")
         users = [user.__name__ for user in self.environment.user_classes]
-        rows = check_thresholds(self.thresholds, profile, measured, SCENARIO_USERS if HAS_SCENARIO else users)
+        rows = check_thresholds(
+            Thresholds() if self.pacing.is_search else self.thresholds,
+            profile,
+            measured,
+            SCENARIO_USERS if HAS_SCENARIO else users,
+        )
         lags = self.lags.values() or [(self.lag.seconds, self.lag.slow_seconds)]
         warning = bottleneck_warning(*max(lags, key=lambda lag: lag[1]))
+        if self.pacing.is_search:  # The search overloads on purpose, and judges each step by itself.
+            warning = None
         total = self.environment.stats.total
         seconds = round((total.last_request_timestamp or total.start_time) - total.start_time, 3)
         warnings = [*filter(None, [warning, self.ramp.warning()]), *_describe_failures(self.environment.stats)]
-        self.verdict = LoadTestVerdict(profile, rows, self.findings, problems, warnings, seconds)
+        self.verdict = LoadTestVerdict(
+            profile,
+            rows,
+            self.findings,
+            problems,
+            warnings,
+            seconds,
+            steps=self.pacing.steps,
+            capacity=self.pacing.capacity,
+        )
         self.environment.process_exit_code = int(self.verdict.exit_code)
         if self.options.verdict:
             self.verdict.write(Path(self.options.verdict))
@@ -305,15 +334,29 @@ class ProfileShape(LoadTestShape):
         progress = self.get_run_time() / total_s
         if self.runner.state == STATE_INIT:
             test.ramp = Ramp()
+            test.pacing.reset()
+        if test.pacing.has_rate:
+            total_s = float(run_time_s or DEFAULT_PROFILE_S)
+            if not test.stop_requested and test.pacing.direct(total_s, test.thresholds):
+                return 0, 1  # The open loop starts users as it needs them.
+            if test.pacing.has_finished:
+                test.completion.reach_end()
+            return self._end()
         if progress >= 1:
-            test.completion.reach_end(self.runner.user_count)
+            test.completion.reach_end(has_users=self.runner.user_count > 0)
         if test.stop_requested or progress >= 1:
-            if isinstance(self.runner, MasterRunner):
-                self.runner.stop()  # Locust would stop the workers only after the check, and lose their last requests.
-            return None
+            return self._end()
         users = int(users or DEFAULT_USERS)
         wanted = users if profile is None else profile(progress, users)
-        return test.ramp.users(wanted, rate or users, self.get_run_time()), float(users)
+        running = test.ramp.users(wanted, rate or users, self.get_run_time())
+        if test.options.threshold_profile == "steps":
+            test.pacing.set_users(wanted, running)
+        return running, float(users)
+
+    def _end(self) -> tuple[int, float] | None:
+        if isinstance(self.runner, MasterRunner):
+            self.runner.stop()  # Locust would stop the workers only after the check, and lose their last requests.
+        return None
 
 
 @events.init_command_line_parser.add_listener

@@ -31,6 +31,8 @@ class Need(Enum):
 _USE = {
     "--endpoints": "-H --host --nodes",
     "--users": "-u --users",
+    "--rate": "--request-rate",
+    "--p99": "--p99-ms",
     "--time": "-t --run-time",
     "-f": "-f --locustfile",
     "--prefix": "--key-prefix",

@@ -13,7 +13,7 @@ import time
 import webbrowser
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import msgspec
@@ -70,6 +70,8 @@ class LocustPlan:
     arguments: Sequence[str]
     workload: Workload | None = None
     """None selects the default mix."""
+    rate: float | None = field(default=None, kw_only=True)
+    p99_s: float | None = field(default=None, kw_only=True)
     scenario: Scenario | None = None
 
 
@@ -112,7 +114,9 @@ def run_locust(plan: LocustPlan, progress: Progress, cluster: LoadCluster | None
 
 def _describe(plan: LocustPlan) -> list[str]:
     """Return sentences that state what was tested, so that a report can be read without its command line."""
-    load = f"The profile was {plan.profile}, with up to {plan.users:,} users for {plan.seconds:g} s."
+    peak = f"{plan.rate:,g} requests a second" if plan.rate else f"{plan.users:,} users"
+    size = f"a p99 limit of {plan.p99_s * 1000:g} ms" if plan.p99_s else f"up to {peak} for {plan.seconds:g} s"
+    load = f"The profile was {plan.profile}, with {size}."
     mix = f"the scenario {plan.scenario.path}, whose keys were not removed" if plan.scenario else "the default mix"
     sentences = [
         f"The target was {', '.join(map(without_user, plan.target.addresses))}.",
@@ -159,6 +163,10 @@ def _start(plan: LocustPlan, is_temporary: bool) -> subprocess.Popen[bytes]:
     directory: Path | None = report_dir
     if plan.scenario is not None:  # It may open files by relative paths, and call kvstore.connect() by itself.
         directory, environment["KVSTORE_ENDPOINTS"] = None, environment["LOADTEST_NODES"]
+    if plan.rate or plan.p99_s:
+        environment["LOADTEST_REQUEST_RATE"] = str(plan.rate or 0)
+        environment["LOADTEST_P99_MS"] = f"{(plan.p99_s or 0) * 1000:g}"
+        environment["LOADTEST_CLIENT_SHARE"] = "0"
     with (report_dir / "locust.log").open("wb") as log:
         return start_process([*command, *plan.arguments], log, cwd=directory, env=environment)
 

@@ -14,6 +14,8 @@ DEFAULT_USERS = 60
 """The peak number of users if none is given."""
 LEVELS = "levels"
 """The name of the profile that compares the consistency levels. It does not use Locust."""
+CAPACITY = "capacity"
+"""The name of the profile that searches for the highest rate that holds. It has no fixed shape."""
 STEPS = 5
 SPIKE_FROM = 0.4
 SPIKE_TO = 0.6
@@ -38,6 +40,15 @@ def soak(progress: float, peak: int) -> int:
     """Ramp up in ten short steps and then run all users, to reveal leaks and gradual slowdowns."""
     tenths = min(int(progress / RAMP_FRACTION * 10) + 1, 10)
     return max(1, round(peak * tenths / 10))
+
+
+def rate_periods(profile: str) -> list[tuple[float, float]]:
+    """Return a profile's shape for --rate: each period's fraction of the peak rate, and its fraction of the time."""
+    if profile == "steps":
+        return [(step / STEPS, 1 / STEPS) for step in range(1, STEPS + 1)]
+    if profile == "spike":
+        return [(BASE_FRACTION, SPIKE_FROM), (1, SPIKE_TO - SPIKE_FROM), (BASE_FRACTION, 1 - SPIKE_TO)]
+    return [(1, 1)]
 
 
 PROFILES: Mapping[str, Profile] = {"steps": steps, "spike": spike, "soak": soak, "chaos": soak}

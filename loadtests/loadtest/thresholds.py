@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta, Struct, field
 
 from kvstore.api.parsers.text_files import read_toml
-from kvstore.loadtest.profiles import PROFILES
+from kvstore.loadtest.profiles import CAPACITY, PROFILES
 from kvstore.loadtest.request_names import MISSING, REQUESTS_BY_USER, general_names, is_sent_by, is_workload_request
 
 DEFAULT_FILE = Path(__file__).with_name("thresholds.toml")
@@ -108,7 +108,7 @@ def load_thresholds(path: Path, profile: str = "", users: Iterable[str] = REQUES
     for name in itertools.chain.from_iterable(section.requests for section in sections):
         if not is_sent_by(name, users) and not is_workload_request(name):
             raise ValueError(f'Unknown request "{name}" in {path}: no user sends it. {_suggestion(name)}')
-    if profile and profile not in {*PROFILES, *thresholds.profiles}:
+    if profile and profile not in {*PROFILES, CAPACITY, *thresholds.profiles}:
         known = ", ".join(dict.fromkeys([*PROFILES, *thresholds.profiles]))
         raise ValueError(f'Unknown profile "{profile}": it is not built in or defined in {path}. Use one of: {known}')
     return thresholds

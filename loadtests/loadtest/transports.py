@@ -18,9 +18,9 @@ from urllib.parse import quote, urlencode
 
 import gevent
 import msgspec
-from locust.contrib.fasthttp import FastHttpSession
 from locust.exception import CatchResponseError
 
+from kvstore.api.bodies.shared_calls import Call
 from kvstore.backends.arguments import normalize_operation
 from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_of
 from kvstore.backends.store import CallOptions, ListOptions
@@ -66,10 +66,9 @@ class UserTransport(Protocol):
 class HttpTransport:
     """Sends each request once as plain HTTP. A response with a weaker consistency level than requested is a failure."""
 
-    def __init__(self, load_test: LoadTest, user: int, session: FastHttpSession) -> None:
+    def __init__(self, load_test: LoadTest, user: int) -> None:
         self._load_test = load_test
         self._user = user
-        self._session = session
 
     def get(self, name: str, key: str) -> VersionedValue | None:
         response = self._send_for_key(name, key, expected=(200, 404))
@@ -108,7 +107,7 @@ class HttpTransport:
         self._send(name, f"/v1/locks/{_escaped(lease.name)}", headers=headers, expected=(200, 410))
 
     def close(self) -> None:
-        """Do nothing, because Locust owns the HTTP session."""
+        """Do nothing, because the users of a process share their connections."""
 
     def _send_for_key(self, name: str, key: str, **options: Any) -> LoadResponse:
         return self._send(name, f"/v1/kv/{_escaped(key)}?{_query(name)}", **options)
@@ -118,44 +117,39 @@ class HttpTransport:
         name: str,
         target: str,
         *,
-        data: Any = None,
+        data: bytes = b"",
         headers: Mapping[str, str] | None = None,
         expected: tuple[int, ...] = (200,),
         waits: bool = False,
     ) -> LoadResponse:
         """Send a request and record its result. `target` is the path and query. `waits` marks a wait for a lock."""
         method, _, report_name = name.partition(" ")
-        all_headers = {**self._load_test.credentials.headers(), **(headers or {})}
-        node = self._load_test.nodes.select(self._user, method, target, all_headers, waits)
-        with self._session.request(
-            method,
-            node + target,
+        call = Call(method, target, dict(headers or {}), data)
+        began_s = time.perf_counter()
+        node = self._load_test.nodes.select(self._user, method, target, call.headers, waits)
+        result = self._load_test.connections.send(node, call)
+        took_ms = (time.perf_counter() - began_s) * 1000
+        problem = None
+        if result.status == 404 and 404 in expected:
+            report_name += MISSING
+        if result.is_conflict:
+            report_name += f": {result.status}"
+        elif result.status not in expected:
+            problem = failure_name(result, method)
+        elif "/v1/kv" in name:
+            problem = receipt_level_error(result, requested_level(name))
+        self._load_test.environment.events.request.fire(
+            request_type=method,
             name=report_name,
-            data=data,
-            headers=all_headers,
-            catch_response=True,
-            allow_redirects=False,  # A redirect could send the token to another host, or in plain text.
-        ) as response:
-            result = LoadResponse(
-                response.status_code or 0,
-                {key.lower(): value for key, value in (response.headers or {}).items()},
-                response.content or b"",
-                getattr(response, "error", None) or response.request_meta["exception"],
-            )
-            if result.status == 404 and 404 in expected:
-                response.request_meta["name"] = report_name + MISSING
-            if result.is_conflict:
-                response.request_meta["name"] = f"{report_name}: {result.status}"
-                response.success()
-            elif result.status not in expected:
-                response.failure(failure_name(result, method))
-            elif "/v1/kv" in name and (problem := receipt_level_error(result, requested_level(name))):
-                response.failure(problem)
-            else:
-                response.success()
+            response_time=took_ms,
+            response_length=len(result.body),
+            exception=CatchResponseError(problem) if problem else None,
+            context={},
+        )
         if result.status == 0 or result.status in RETRY_LATER:
             self._load_test.nodes.mark_failed(node)
-            gevent.sleep(min(result.retry_after_s, BACK_OFF_S_MAX))
+            if not self._load_test.pacing.has_rate:
+                gevent.sleep(min(result.retry_after_s, BACK_OFF_S_MAX))
         return result
 
 

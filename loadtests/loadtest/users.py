@@ -6,7 +6,7 @@ import itertools
 import random
 
 import gevent
-from locust import FastHttpUser, between, task
+from locust import User, between, task
 from locust.env import Environment
 
 from kvstore.loadtest.load_test import LoadTest
@@ -14,9 +14,6 @@ from kvstore.loadtest.request_names import MIXES
 from kvstore.loadtest.transports import ClientTransport, HttpTransport, UserTransport
 from kvstore.values import Fence, Put
 
-CONNECT_TIMEOUT_S = 2.0
-RESPONSE_TIMEOUT_S = 15.0
-"""This is longer than a node's default request timeout of 5 s, because the node's error says more than a timeout."""
 LIST_LIMIT = 20
 TTL_S = 5
 """The duration of a lock's lease."""
@@ -29,26 +26,21 @@ RENEW_PROBABILITY = 0.3
 _numbers = itertools.count(random.SystemRandom().randrange(1000))  # Each worker starts at a different node.
 
 
-class KvUser(FastHttpUser):
+class KvUser(User):
     """The base class of the simulated users. The target can be a cluster, an engine or a file."""
 
     abstract = True
-    insecure = False
-    connection_timeout = CONNECT_TIMEOUT_S
-    network_timeout = RESPONSE_TIMEOUT_S
     wait_time = between(0.02, 0.2)
 
     def __init__(self, environment: Environment) -> None:
         self.load_test = LoadTest.for_environment(environment)
         self.number = next(_numbers)
-        self.host = self.load_test.nodes.default_node(self.number)
-        self.ssl_context_factory = lambda **_: self.load_test.credentials.context()
         super().__init__(environment)
         self.rng = random.Random()
         share = self.load_test.options.client_share
         uses_client = int((self.number + 1) * share) > int(self.number * share)  # Spread evenly over the users.
         self.transport: UserTransport = (
-            HttpTransport(self.load_test, self.number, self.client)
+            HttpTransport(self.load_test, self.number)
             if self.load_test.targets_cluster and not uses_client
             else ClientTransport(self.load_test, self.number)
         )

@@ -70,9 +70,13 @@ class LoadTestVerdict(Struct, frozen=True):
         verdicts = {finding.verdict for finding in self.findings}
         if "violated" in verdicts:
             return LoadTestExitCode.VIOLATED
-        if "undecided" in verdicts or self.problems or any(row.broken for row in self.rows):
+        if "undecided" in verdicts or self.problems or self._no_rate_held or any(row.broken for row in self.rows):
             return LoadTestExitCode.FAILED
         return LoadTestExitCode.PASSED
+
+    @property
+    def _no_rate_held(self) -> bool:
+        return self.capacity is not None and not self.capacity.rate
 
     def missed_limits(self) -> list[str]:
         """Return a sentence for each limit that was missed."""
@@ -96,6 +100,8 @@ class LoadTestVerdict(Struct, frozen=True):
             outcome = "Violated: the check found a broken guarantee"
         elif self.problems:
             outcome = "Inconclusive: the test did not run as planned"
+        elif self._no_rate_held:
+            outcome = "Failed: no rate held"
         elif missed := Counter(name for row in self.rows for name in row.broken):
             count = "1 limit was" if missed.total() == 1 else f"{missed.total()} limits were"
             outcome = f"Failed: {count} missed ({', '.join(missed)})"

@@ -26,6 +26,8 @@ ROUND_S = 10
 """How long one round of `kvstore verify` sends requests. Its final reads, clean-up and analysis take extra time."""
 RATE = 60
 """The maximum operations per second of `kvstore verify`. The rate is low because Locust generates the load."""
+LIGHT_ROUND_S, LIGHT_RATE = 40, 20
+"""The same for a search for the capacity, where the start of each round and its requests can spoil a step."""
 LAST_ROUND_TIMEOUT_S = 170.0
 """How long to wait for the running round of `kvstore verify` after the load has ended."""
 OPTIONAL_WORKLOADS = ("vote", "history", "convergence")
@@ -42,13 +44,21 @@ class BackgroundVerifier:
     """Runs rounds of `kvstore verify` in a greenlet for the duration of one load test."""
 
     def __init__(
-        self, nodes: Sequence[str], seconds: float | None, credentials: Credentials, prefix: str, *, runs_all: bool
+        self,
+        nodes: Sequence[str],
+        seconds: float | None,
+        credentials: Credentials,
+        prefix: str,
+        *,
+        runs_all: bool,
+        is_light: bool = False,
     ) -> None:
         """Start the first round. `seconds` is the duration of the load test, or None if the duration is unknown."""
         workloads = [name for name in WORKLOADS if runs_all or name not in OPTIONAL_WORKLOADS]
-        round_s = max(1, round(min(seconds or ROUND_S, ROUND_S)))
+        round_s, rate = (LIGHT_ROUND_S, LIGHT_RATE) if is_light else (ROUND_S, RATE)
+        round_s = max(1, round(min(seconds or round_s, round_s)))
         self._command = [sys.executable, "-P", "-m", "kvstore", "verify", "-o", "json"]
-        self._command += ["--rate", str(RATE), "--time", f"{round_s}s"]
+        self._command += ["--rate", str(rate), "--time", f"{round_s}s"]
         self._command += [f"--prefix={prefix}", "--workload", ",".join(workloads)]
         self._nodes = nodes
         self._credentials = credentials

@@ -16,7 +16,7 @@ from kvstore.cli.common import options as common
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, NewPath, ParsedType, connection_options, output_option
-from kvstore.loadtest.profiles import LEVELS, PROFILES
+from kvstore.loadtest.profiles import CAPACITY, LEVELS, PROFILES
 from kvstore.loadtest.scenario import Scenario, read_scenario
 
 LIBRARIES = ("locust", "pygal")
@@ -31,13 +31,20 @@ def _read_scenario(text: str) -> Scenario:
 @click.command("loadtest")
 @option(
     "--profile",
-    type=click.Choice([*PROFILES, LEVELS]),
-    help="The shape of the load, or `levels` to compare the consistency levels. [default: steps, constant with --web]",
+    type=click.Choice([*PROFILES, CAPACITY, LEVELS]),
+    help="The shape of the load, or `levels` to compare the consistency levels. "
+    "[default: steps, soak with --rate, constant with --web]",
 )
 @option("--time", "seconds", type=DURATION, default="2m", help="The duration of the load.")
 @option(
     "--users", type=click.IntRange(1), help="The number of simulated users at the peak. [default: 60, 10 for levels]"
 )
+@option(
+    "--rate",
+    type=click.IntRange(1, 1_000_000),
+    help="Send this many requests a second at the peak, whether or not earlier ones have been answered.",
+)
+@option("--p99", type=DURATION, help="With --profile capacity, the limit for the 99th percentile, such as 20ms.")
 @workload_options
 @option(
     "-f",
@@ -81,11 +88,12 @@ def loadtest_command(options: CliOptions, /, **given: Any) -> int:
 
     \b
     Profiles:
-      steps   add users in five steps, to find the load at which latency rises
-      spike   send a burst in the middle
-      soak    keep the load steady
-      chaos   like soak, but kill and restart nodes; needs --local
-      levels  measure the latency and the stale reads of each level, R and W
+      steps     add load in five steps, to see where latency rises
+      spike     send a burst in the middle
+      soak      keep the load steady
+      chaos     like soak, but kill and restart nodes; needs --local
+      capacity  find the highest rate that meets --p99
+      levels    measure the latency and the stale reads of each level, R and W
 
     Each option from --workload to --max-staleness replaces the default mix with a workload of your own.
 
@@ -133,6 +141,8 @@ def _check_combinations(options: CliOptions, given: dict[str, Any]) -> None:
         "--join": chosen - {"--join", "--processes", "-f"},
         "-f": set(FLAGS.values()),
         "--profile chaos": {"--web"},
+        "--rate": {"--users", "--web", "--profile levels", "--profile capacity"},
+        "--profile capacity": {"--users", "--web"},
         "--profile levels": {
             "--web",
             "--processes",
@@ -146,6 +156,7 @@ def _check_combinations(options: CliOptions, given: dict[str, Any]) -> None:
         if first in chosen and (others := sorted(excluded & chosen)):
             raise click.UsageError(f"Conflicting options: {first} cannot be combined with {others[0]}.")
     needs = {"--profile chaos": "--local", "--base-port": "--local", "--workers": "--listen", "--web-port": "--web"}
+    needs |= {"--profile capacity": "--p99", "--p99": "--profile capacity"}
     for first, needed in needs.items():
         if first in chosen and needed not in chosen:
             raise click.UsageError(f"Missing option: {first} needs {needed}.")

@@ -26,7 +26,7 @@ from kvstore.loadtest.fresh_cluster import LoadCluster, fresh_cluster
 from kvstore.loadtest.levels.settings import USERS, Settings
 from kvstore.loadtest.locust_run import InvalidScenario, LocustFailed, LocustPlan, run_locust, run_worker
 from kvstore.loadtest.own_keys import Target, check_access, remove_keys
-from kvstore.loadtest.profiles import DEFAULT_USERS, LEVELS
+from kvstore.loadtest.profiles import CAPACITY, DEFAULT_USERS, LEVELS
 from kvstore.loadtest.scenario import Scenario
 from kvstore.loadtest.thresholds import DEFAULT_FILE, load_scenario_thresholds, load_thresholds
 from kvstore.loadtest.verdict import print_verdict
@@ -41,6 +41,8 @@ def run_load_test(
     profile: str | None,
     seconds: float,
     users: int | None,
+    rate: int | None,
+    p99: float | None,
     local: bool,
     prefix: str,
     processes: int,
@@ -60,12 +62,14 @@ def run_load_test(
     if join is not None:
         note(f"joining the load test at {join}; waiting up to five minutes for it to listen")
         return run_worker(join, processes, options.credentials, scenario)
-    profile = profile or ("" if web else "steps")
+    profile = profile or ("" if web else "soak" if rate else "steps")
     try:
         load_limits = load_thresholds if scenario is None else load_scenario_thresholds
         load_limits(thresholds := thresholds or DEFAULT_FILE, "" if profile == LEVELS else profile)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--thresholds") from error
+    if profile == CAPACITY and workload is None and scenario is None:
+        workload = Workload()  # The default mix would measure how long its users wait for each other's locks.
     is_cluster = local or (not options.chosen_file() and backend_kind(options.members) == "cluster")
     if workload is not None:
         check_workload_applies(workload, locust, is_cluster=is_cluster)
@@ -87,6 +91,7 @@ def run_load_test(
         plan = LocustPlan(
             target, profile, seconds, users or DEFAULT_USERS, report_dir, thresholds.absolute(),
             processes, web_port if web else None, listen, workers, locust, workload, scenario=scenario,
+            rate=rate, p99_s=p99,
         )  # fmt: skip
         try:
             with ProgressDisplay(every_s=15.0) as progress:

@@ -1,0 +1,85 @@
+"""Sends plain HTTP requests on gevent's sockets, for a fraction of the processor time that Locust's client needs.
+
+A request is sent once. It follows no redirect and no HTTP_PROXY, which could send the token to another host.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections import defaultdict
+from functools import cache
+from urllib.parse import urlsplit
+
+from kvstore.api.bodies.shared_calls import Call
+from kvstore.api.parsers.addresses import base_path
+from kvstore.backends.cluster.transport.blocking_connection import READ_BYTES
+from kvstore.backends.cluster.transport.messages import encode_request, fixed_headers_for
+from kvstore.backends.cluster.transport.response_parser import ResponseParser
+from kvstore.backends.cluster.transport.sockets import is_unusable, port_of
+from kvstore.backends.credentials import Credentials
+from kvstore.loadtest.responses import LoadResponse
+
+CONNECT_TIMEOUT_S = 5.0
+"""This includes the TLS handshake, which a paused node does not answer."""
+RESPONSE_TIMEOUT_S = 15.0
+"""This is longer than a node's default request timeout of 5 s, because the node's error says more than a timeout."""
+
+
+class ConnectionPool:
+    """The connections of all users in a process. For each node, it has at most as many as were ever in use at once."""
+
+    def __init__(self, credentials: Credentials) -> None:
+        self._credentials = credentials
+        self._idle: dict[str, list[socket.socket]] = defaultdict(list)
+
+    def send(self, node: str, call: Call) -> LoadResponse:
+        """Send a request and return its response, which has the status 0 if the connection failed."""
+        request = encode_request(call, *_request_parts(node), self._credentials.headers())
+        parser = ResponseParser()
+        connection = None
+        try:
+            connection = self._take_idle(node) or self._connect(node)
+            connection.sendall(request)
+            while not parser.is_complete:
+                if data := connection.recv(READ_BYTES):
+                    parser.feed(data)
+                    continue
+                parser.feed_eof()
+                if not parser.is_complete:
+                    raise ConnectionResetError("The connection was closed before the end of the response.")
+            if parser.is_reusable:
+                self._idle[node].append(connection)
+                connection = None
+        except (OSError, ValueError, IndexError) as error:
+            return LoadResponse(0, {}, b"", error)
+        finally:
+            if connection is not None:
+                connection.close()
+        return LoadResponse(parser.status, parser.headers, b"".join(parser.body))
+
+    def close(self) -> None:
+        for idle in self._idle.values():
+            while idle:
+                idle.pop().close()
+
+    def _take_idle(self, node: str) -> socket.socket | None:
+        idle = self._idle[node]
+        while idle:
+            if not is_unusable((connection := idle.pop()).fileno(), is_new=False):
+                return connection
+            connection.close()
+        return None
+
+    def _connect(self, node: str) -> socket.socket:
+        url = urlsplit(node)
+        connection = socket.create_connection((url.hostname, port_of(node)), CONNECT_TIMEOUT_S)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if url.scheme == "https":
+            connection = self._credentials.context().wrap_socket(connection, server_hostname=url.hostname)
+        connection.settimeout(RESPONSE_TIMEOUT_S)
+        return connection
+
+
+@cache
+def _request_parts(node: str) -> tuple[str, str]:
+    return base_path(node), fixed_headers_for(node)
