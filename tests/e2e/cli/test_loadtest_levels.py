@@ -172,8 +172,8 @@ class ForgetfulProxy(FaultyNode):
     """Finds no value for a read that has a session or a bound."""
 
     async def _serve(self, request):
-        if request.method == "GET" and ("KV-Session" in request.headers or "max-staleness" in request.query):
-            request = request.clone(rel_url=request.rel_url.with_path("/v1/kv/absent", keep_query=True))
+        if request.method == "GET" and {"at-least", "max-staleness"} & set(request.query):
+            request = request.clone(rel_url="/v1/kv/absent", headers={})
         return await super()._serve(request)
 
 

@@ -106,14 +106,17 @@ def test_limit_for_a_row_that_the_scenario_never_sends_is_missed(tmp_path, scena
 @pytest.mark.parametrize("worker_file", ["same", "other", "none"])
 def test_worker_on_another_machine_needs_the_same_scenario(tmp_path, scenario, worker_file):
     scenario.write_text(source := SCENARIO.replace(', w="all"', "").replace(", r=2", ""))
-    (copy := scenario.with_name("copy.py")).write_text(source if worker_file == "same" else f"{source}\nx = 1")
+    (copy := scenario.with_name("shop.py")).write_text(source if worker_file == "same" else f"{source}\nx = 1")
     cli = Cli([f"file:{tmp_path}/store.db"])
     with ExitStack() as stack:
         stack.callback((ports := PortBlock()).release)
         address = f"127.0.0.1:{ports.base}"
-        with cli.started(*load_test(scenario, tmp_path), "--listen", address, "--", "--no-judge") as master:
-            worker = cli("loadtest", "--join", address, *(() if worker_file == "none" else ("-f", str(copy))))
-            out, err = master.communicate(timeout=120)
+        master = stack.enter_context(
+            cli.started(*load_test(scenario, tmp_path), f"--listen={address}", "--", "--no-judge")
+        )
+        stack.callback(master.kill)
+        worker = cli("loadtest", "--join", address, *(() if worker_file == "none" else ("-f", str(copy))))
+        out, err = master.communicate(timeout=60)
     if worker_file == "same":
         assert (master.returncode, worker.code) == (0, 0), (out, err, worker.err)
         assert "get weak" in rows(tmp_path)
