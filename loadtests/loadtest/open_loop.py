@@ -95,11 +95,9 @@ class OpenLoop:
                 break
             began_s += period.seconds
         self._recorder.end()
-        deadline_s = time.perf_counter() + GIVE_UP_S
-        while self._busy and self._wait_for_user(deadline_s):
-            pass
-        gevent.killall([greenlet for greenlet, sender in self._senders.items() if sender in self._busy])
-        gevent.sleep(0.001)  # The links of the killed users count their requests.
+        self._wait_for_responses()
+        gevent.killall([greenlet for greenlet, sender in self._senders.items() if sender in self._busy], block=False)
+        self._wait_for_responses()  # The links of the killed users count their requests.
 
     def stop(self) -> None:
         """Make run() send nothing more, and count the overdue requests as not sent."""
@@ -136,6 +134,11 @@ class OpenLoop:
             gevent.sleep(min(wait_s, 0.5))
             has_slept = True
         return has_slept
+
+    def _wait_for_responses(self) -> None:
+        deadline_s = time.perf_counter() + GIVE_UP_S
+        while self._busy and self._wait_for_user(deadline_s):
+            pass
 
     def _wait_for_user(self, deadline_s: float) -> bool:
         self._freed.clear()

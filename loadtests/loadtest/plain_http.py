@@ -10,6 +10,8 @@ from collections import defaultdict
 from functools import cache
 from urllib.parse import urlsplit
 
+from gevent.lock import Semaphore
+
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.parsers.addresses import base_path
 from kvstore.backends.cluster.transport.blocking_connection import READ_BYTES
@@ -21,6 +23,8 @@ from kvstore.loadtest.responses import LoadResponse
 
 CONNECT_TIMEOUT_S = 5.0
 """This includes the TLS handshake, which a paused node does not answer."""
+CONNECTING_MAX = 16
+"""The most connections to a node that are opened at once. TLS handshakes delay requests, which would open yet more."""
 RESPONSE_TIMEOUT_S = 15.0
 """This is longer than a node's default request timeout of 5 s, because the node's error says more than a timeout."""
 
@@ -31,6 +35,7 @@ class ConnectionPool:
     def __init__(self, credentials: Credentials) -> None:
         self._credentials = credentials
         self._idle: dict[str, list[socket.socket]] = defaultdict(list)
+        self._connecting: dict[str, Semaphore] = defaultdict(lambda: Semaphore(CONNECTING_MAX))
 
     def send(self, node: str, call: Call) -> LoadResponse:
         """Send a request and return its response, which has the status 0 if the connection failed."""
@@ -38,7 +43,7 @@ class ConnectionPool:
         parser = ResponseParser()
         connection = None
         try:
-            connection = self._take_idle(node) or self._connect(node)
+            connection = self._take_idle(node) or self._wait_for_connection(node)
             connection.sendall(request)
             while not parser.is_complete:
                 if data := connection.recv(READ_BYTES):
@@ -69,6 +74,14 @@ class ConnectionPool:
                 return connection
             connection.close()
         return None
+
+    def _wait_for_connection(self, node: str) -> socket.socket:
+        if not self._connecting[node].acquire(timeout=CONNECT_TIMEOUT_S):
+            raise TimeoutError("The node accepts no connections.")
+        try:
+            return self._take_idle(node) or self._connect(node)
+        finally:
+            self._connecting[node].release()
 
     def _connect(self, node: str) -> socket.socket:
         url = urlsplit(node)
