@@ -5,9 +5,13 @@ This module matches whole names, so locust_main.py turns off abbreviations.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from enum import Enum
+from pathlib import Path
 
+from kvstore.api.parsers.text_files import read_toml
 from kvstore.loadtest.request_names import REQUESTS_BY_USER
 
 VARIABLE_PREFIXES = ("LOCUST_", "LOADTEST_")
@@ -24,6 +28,7 @@ class Need(Enum):
     ONE_MACHINE = "a run without --listen, because it does not reach other machines"
     CLUSTER = "a kvstore cluster, because a local file and etcd are reached only through the Python client"
     SCENARIO = "a scenario of your own, with -f before --"
+    BUILT_IN = "the built-in users, because a scenario makes its own calls"
     DEFAULT_MIX = "the default mix, without -f and without the options of a workload"
     USERS = "a load that is set by --users, and not by a rate"
 
@@ -83,7 +88,7 @@ _OBEYED: dict[tuple[Need, ...], str] = {
     (Need.WORKERS, Need.HEADLESS): "--expect-workers-max-wait",
     (Need.USERS, Need.ONE_MACHINE): "--config-users --equal-weights",
     (Need.SCENARIO,): "-T --tags -E --exclude-tags",
-    (Need.CLUSTER,): "--no-routing --client-share",
+    (Need.CLUSTER, Need.BUILT_IN): "--no-routing --client-share",
     (Need.DEFAULT_MIX,): "--keys --value-bytes --counters --locks",
 }
 NEEDS: Mapping[str, tuple[Need, ...]] = {name: needs for needs, names in _OBEYED.items() for name in names.split()}
@@ -100,6 +105,8 @@ def check_arguments(arguments: Sequence[str], run: Collection[Need]) -> None:
     """Raise ValueError for the first argument that a run with the given properties would not obey."""
     names = list(_option_names(arguments))
     users = REQUESTS_BY_USER.keys() & set(arguments)
+    if users and Need.BUILT_IN in run and Need.DEFAULT_MIX not in run:
+        raise ValueError(f"Not supported: {min(users)} after -- needs {Need.DEFAULT_MIX.value}.")
     for name in names:
         if name in REFUSED:
             raise ValueError(f"Not supported: {name} cannot follow --. {REFUSED[name]}")
@@ -112,8 +119,13 @@ def check_arguments(arguments: Sequence[str], run: Collection[Need]) -> None:
         raise ValueError("Conflicting options: --check-everything cannot be combined with --no-judge.")
 
 
-def ignored_variables(environment: Iterable[str]) -> list[str]:
-    return sorted(name for name in environment if name.startswith(VARIABLE_PREFIXES))
+def unused_settings(environment: Iterable[str]) -> list[str]:
+    """Return the variables and configuration files that Locust itself would obey here, and that the command omits."""
+    files = [name for name in ("~/.locust.conf", "locust.conf") if os.path.isfile(os.path.expanduser(name))]
+    with suppress(OSError, ValueError):
+        tools = read_toml(Path("pyproject.toml")).get("tool")
+        files += ["[tool.locust] in pyproject.toml"] if isinstance(tools, dict) and "locust" in tools else []
+    return [*sorted(name for name in environment if name.startswith(VARIABLE_PREFIXES)), *files]
 
 
 def _option_names(arguments: Sequence[str]) -> Iterator[str]:

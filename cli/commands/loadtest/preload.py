@@ -19,16 +19,9 @@ from kvstore.loadtest.request_names import MIX_KEYS, MIX_VALUE_BYTES, REQUESTS_B
 from kvstore.loadtest.workload import Workload
 from kvstore.tools.errors import describe_error
 
-DEFAULT_MIX_ARGUMENTS = (*REQUESTS_BY_USER, "--keys", "--value-bytes", "--counters", "--locks")
 
-
-def check_workload_applies(workload: Workload, arguments: Sequence[str], *, is_cluster: bool) -> None:
-    """Raise UsageError if the store would ignore an option, or if Locust's arguments are for the default mix."""
-    for argument in arguments:
-        if (name := argument.partition("=")[0]) in DEFAULT_MIX_ARGUMENTS:
-            raise click.UsageError(
-                f"Conflicting options: {name} after -- applies to the default mix, which the workload options replace."
-            )
+def check_workload_applies(workload: Workload, *, is_cluster: bool) -> None:
+    """Raise UsageError if the store would ignore an option."""
     for field in ("consistency", "r", "w", "max_staleness_s"):
         if not is_cluster and getattr(workload, field) not in (None, "strong"):
             raise click.UsageError(

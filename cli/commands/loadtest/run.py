@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import shlex
 import signal
@@ -24,6 +25,7 @@ from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
 from kvstore.loadtest.fresh_cluster import LoadCluster, fresh_cluster
 from kvstore.loadtest.levels.settings import USERS, Settings
+from kvstore.loadtest.locust_arguments import Need, check_arguments, unused_settings
 from kvstore.loadtest.locust_run import InvalidScenario, LocustFailed, LocustPlan, run_locust, run_worker
 from kvstore.loadtest.own_keys import Target, check_access, remove_keys
 from kvstore.loadtest.profiles import CAPACITY, DEFAULT_USERS, LEVELS
@@ -59,6 +61,8 @@ def run_load_test(
     scenario: Scenario | None,
 ) -> int:
     _raise_interrupts()
+    if unused := unused_settings(os.environ):
+        note(f"Not used: {', '.join(unused)}. Pass settings for Locust as arguments after --.")
     if join is not None:
         note(f"joining the load test at {join}; waiting up to five minutes for it to listen")
         return run_worker(join, processes, options.credentials, scenario)
@@ -72,7 +76,20 @@ def run_load_test(
         workload = Workload()  # The default mix would measure how long its users wait for each other's locks.
     is_cluster = local or (not options.chosen_file() and backend_kind(options.members) == "cluster")
     if workload is not None:
-        check_workload_applies(workload, locust, is_cluster=is_cluster)
+        check_workload_applies(workload, is_cluster=is_cluster)
+    properties = {
+        Need.WEB: web,
+        Need.HEADLESS: not web,
+        Need.LOCAL: local,
+        Need.WORKERS: listen is not None or processes > 1,
+        Need.ONE_MACHINE: listen is None,
+        Need.CLUSTER: is_cluster,
+        Need.SCENARIO: scenario is not None,
+        Need.BUILT_IN: scenario is None,
+        Need.DEFAULT_MIX: scenario is None and workload is None,
+        Need.USERS: True,
+    }
+    _check_locust_arguments(locust, {need for need, is_met in properties.items() if is_met})
     if profile == LEVELS and not is_cluster:
         raise click.UsageError(
             "Not supported: --profile levels needs a kvstore cluster, because a local file and etcd have no R and W "
@@ -106,6 +123,13 @@ def run_load_test(
         print_verdict(verdict)
     note(f"report: {report_dir / 'report.html'}")
     return verdict.exit_code
+
+
+def _check_locust_arguments(arguments: Sequence[str], run: set[Need]) -> None:
+    try:
+        check_arguments(arguments, run)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
 
 
 def _check_password_stays_private(listen: HostPort | None, scenario: Scenario | None) -> None:

@@ -27,6 +27,7 @@ class Latency(Struct, frozen=True):
     count: int
     median_ms: float | None
     p99_ms: float | None
+    max_ms: float | None = None
 
 
 class Staleness(Struct, frozen=True):
@@ -121,7 +122,7 @@ def _choice_result(choice: Choice, samples: Samples, members: Members) -> Choice
 
 
 def _latency(times_ms: Sequence[float]) -> Latency:
-    return Latency(len(times_ms), percentile(times_ms, 50), percentile(times_ms, 99))
+    return Latency(len(times_ms), percentile(times_ms, 50), percentile(times_ms, 99), percentile(times_ms, 100))
 
 
 def _judge(choices: Sequence[ChoiceResult], is_complete: bool) -> tuple[Verdict, str]:

@@ -39,7 +39,7 @@ def rows(result: Result) -> list[list[str]]:
     delays = [f"after {delay_ms} ms" if delay_ms else "immediately" for delay_ms in result.delays_ms]
     return [
         ["", "WRITE ms", "READ ms", *["STALE" for _ in delays], "DOWN", ""],
-        ["CHOICE", "p50/p99", "p50/p99", *delays, "w/r", "GUARANTEE"],
+        ["CHOICE", "p50/p99/max", "p50/p99/max", *delays, "w/r", "GUARANTEE"],
         *(
             [
                 choice.name,
@@ -89,5 +89,5 @@ def legend(result: Result) -> Iterator[str]:
 
 
 def _latency(latency: Latency) -> str:
-    times_ms = (latency.median_ms, latency.p99_ms)
+    times_ms = (latency.median_ms, latency.p99_ms, latency.max_ms)
     return "/".join(f"{ms:.{1 if ms < 10 else 0}f}" for ms in times_ms if ms is not None) or "-"

@@ -19,6 +19,8 @@ from tests.support.cluster_harness import clean_environment
         ("--listen 0.0.0.0:9 --endpoints etcd://app:secret@127.0.0.1:9", "to the workers in plain text"),
         ("--profile levels --web", "--profile levels cannot be combined with --web"),
         ("--join 127.0.0.1:9 --users 5", "--join cannot be combined with --users"),
+        ("-- --key-prefix app/", "Put --prefix before -- instead"),
+        ("-- --client-share 0", "needs a kvstore cluster"),
     ],
 )
 def test_wrong_combination_is_a_usage_error(tmp_path, arguments: str, words: str) -> None:
@@ -39,7 +41,9 @@ def test_short_run_on_a_file_ignores_locusts_configuration_and_removes_its_keys(
         (tmp_path / name).write_text("tags = [checkout]")
     (tmp_path / "lenient.toml").write_text("[any]\nfailures_max = 0")
     settings = {"KVSTORE_LOADTEST_THRESHOLDS": str(tmp_path / "lenient.toml"), "HOME": str(tmp_path)}
+    settings["LOCUST_TAGS"] = "checkout"
     cli = Cli([f"file:{tmp_path}/store.db"], settings)
     result = cli("loadtest", "--profile=soak", "--time=1s", "--users=6", f"--report={tmp_path}", "--", "--no-judge")
     assert result.code == 0, result.out.decode() + result.err
+    assert "Not used: LOCUST_TAGS, ~/.locust.conf" in result.err
     assert int(cli("count", "").out) == 0

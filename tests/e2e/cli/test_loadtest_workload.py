@@ -22,8 +22,8 @@ REFUSALS = [
     ("--workload c -w 2", "a workload without writes"),
     ("--reads 0 -r 2", "a workload without reads"),
     ("--join 127.0.0.1:9 --reads 0", "--join cannot be combined with --reads"),
-    ("--keys 5 -- ReadMostlyUser", "applies to the default mix"),
-    ("--reads 5 -- --value-bytes=7", "applies to the default mix"),
+    ("--keys 5 -- ReadMostlyUser", "needs the default mix"),
+    ("--reads 5 -- --value-bytes=7", "needs the default mix"),
 ]
 
 

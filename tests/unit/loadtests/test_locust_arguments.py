@@ -10,7 +10,7 @@ import pytest
 from kvstore.loadtest.locust_arguments import NEEDS, REFUSED, Need, check_arguments
 from kvstore.loadtest.ramp import Ramp
 
-PLAIN_RUN = {Need.HEADLESS, Need.ONE_MACHINE, Need.CLUSTER, Need.DEFAULT_MIX, Need.USERS}
+PLAIN_RUN = {Need.HEADLESS, Need.ONE_MACHINE, Need.CLUSTER, Need.BUILT_IN, Need.DEFAULT_MIX, Need.USERS}
 LIST_OPTIONS = """
 from locust.argument_parser import get_parser
 import kvstore.loadtest.locustfile
