@@ -32,6 +32,7 @@ from kvstore.loadtest.profiles import DEFAULT_USERS, PROFILES
 from kvstore.loadtest.ramp import Ramp
 from kvstore.loadtest.request_names import MIX_KEYS, MIX_VALUE_BYTES, WORKLOAD_USER
 from kvstore.loadtest.scenario import SCENARIO_VARIABLE
+from kvstore.loadtest.stalls import stall_warning
 from kvstore.loadtest.thresholds import (
     DEFAULT_FILE,
     SCENARIO_USERS,
@@ -262,11 +263,12 @@ class LoadTest:
         )
         lags = self.lags.values() or [(self.lag.seconds, self.lag.slow_seconds)]
         warning = bottleneck_warning(*max(lags, key=lambda lag: lag[1]))
+        doubts = [warning, stall_warning(measured), self.ramp.warning()]
         if self.pacing.is_search:  # The search overloads on purpose, and judges each step by itself.
-            warning = None
+            doubts = []
         total = self.environment.stats.total
         seconds = round((total.last_request_timestamp or total.start_time) - total.start_time, 3)
-        warnings = [*filter(None, [warning, self.ramp.warning()]), *_describe_failures(self.environment.stats)]
+        warnings = [*filter(None, doubts), *_describe_failures(self.environment.stats)]
         self.verdict = LoadTestVerdict(
             profile,
             rows,

@@ -87,7 +87,7 @@ def run_load_test(
         Need.SCENARIO: scenario is not None,
         Need.BUILT_IN: scenario is None,
         Need.DEFAULT_MIX: scenario is None and workload is None,
-        Need.USERS: True,
+        Need.USERS: rate is None and profile != CAPACITY,
     }
     _check_locust_arguments(locust, {need for need, is_met in properties.items() if is_met})
     if profile == LEVELS and not is_cluster:

@@ -20,6 +20,7 @@ from tests.support.cluster_harness import clean_environment
         ("--profile levels --web", "--profile levels cannot be combined with --web"),
         ("--join 127.0.0.1:9 --users 5", "--join cannot be combined with --users"),
         ("-- --key-prefix app/", "Put --prefix before -- instead"),
+        ("--rate 5 -- --spawn-rate 1", "needs a load that is set by --users"),
         ("-- --client-share 0", "needs a kvstore cluster"),
     ],
 )
