@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import math
 from collections import deque
 from collections.abc import Iterable, Sequence
 from html import escape
@@ -19,6 +20,8 @@ from kvstore.loadtest.verdict import BAD, LoadTestVerdict, request_table
 LOCUST_REPORT = "locust.html"
 POINTS_MAX = 300
 """More points would only hide each other, and a soak of a day has 86,400 seconds."""
+LATENCY_MS_MIN = 0.1
+"""Locust rounds a short latency to zero, which has no logarithm."""
 WINDOW_S = 10
 """The period that the percentiles in Locust's history cover."""
 STYLE = """
@@ -92,7 +95,10 @@ def _table(table: Table) -> str:
 
 
 def _plot(verdict: LoadTestVerdict, history: Path) -> str:
-    points = sorted((step.achieved_rate, step.p50_ms, step.p99_ms) for step in verdict.steps if step.requests)
+    points = [
+        (step.offered_rate or step.achieved_rate, step.p50_ms, step.p99_ms) for step in verdict.steps if step.requests
+    ]
+    is_offered = any(step.offered_rate for step in verdict.steps)
     caption = "Each point is one step."
     if not points:
         points = _history_points(history)
@@ -113,6 +119,8 @@ def _plot(verdict: LoadTestVerdict, history: Path) -> str:
     )
     limit_ms = verdict.capacity.p99_limit_ms if verdict.capacity else 0
     rate_max = 1.05 * max(rate for rate, _, _ in points) or 1
+    heights = [_height(ms) for point in points for ms in (*point[1:], limit_ms or point[1])]
+    decades = range(math.ceil(min(heights)) - 1, math.floor(max(heights)) + 2)
     chart = pygal.XY(
         style=style,
         js=[],
@@ -120,19 +128,26 @@ def _plot(verdict: LoadTestVerdict, history: Path) -> str:
         height=380,
         stroke=False,
         dots_size=5 if verdict.steps else 3,
-        range=(0, 1.05 * max(limit_ms, *(p99_ms for _, _, p99_ms in points)) or 1),
+        range=(decades[0], decades[-1]),
+        y_labels=list(decades),
+        value_formatter=lambda height: f"{10**height:g}",
         xrange=(0, rate_max),
         max_scale=8,
         truncate_label=-1,
-        x_title="Achieved requests a second",
-        y_title="Latency, ms",
+        x_title=f"{'Offered' if is_offered else 'Achieved'} requests a second",
+        y_title="Latency, ms (logarithmic)",
     )
-    chart.add("p50", [(rate, p50_ms) for rate, p50_ms, _ in points])
-    chart.add("p99", [(rate, p99_ms) for rate, _, p99_ms in points])
+    chart.add("p50", [(rate, _height(p50_ms)) for rate, p50_ms, _ in points])
+    chart.add("p99", [(rate, _height(p99_ms)) for rate, _, p99_ms in points])
     if limit_ms:
-        chart.add("p99 limit", [(0, limit_ms), (rate_max, limit_ms)], stroke=True, show_dots=False)
+        chart.add("p99 limit", [(rate, _height(limit_ms)) for rate in (0, rate_max)], stroke=True, show_dots=False)
     svg = chart.render(disable_xml_declaration=True)
     return f"<h2>Latency against the rate</h2><figure>{svg}<figcaption>{caption}</figcaption></figure>"
+
+
+def _height(latency_ms: float) -> float:
+    """Return the position on a logarithmic axis, on which an overloaded step does not flatten all others."""
+    return math.log10(max(latency_ms, LATENCY_MS_MIN))
 
 
 def _history_points(history: Path) -> list[Point]:
