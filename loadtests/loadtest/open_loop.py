@@ -8,6 +8,7 @@ follow from their numbers.
 
 from __future__ import annotations
 
+import gc
 import itertools
 import math
 import random
@@ -89,6 +90,7 @@ class OpenLoop:
     def run(self, schedule: Schedule) -> None:
         """Send the schedule's requests, and return when each of them has been counted."""
         self._stopped_s, self._extra_requests = math.inf, 0
+        gc.freeze()  # A full collection would otherwise visit every module and user, and delay the requests.
         began_s = time.perf_counter()
         for period in schedule.periods:
             if not self._run_period(schedule, period, began_s):
