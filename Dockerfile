@@ -6,7 +6,7 @@
 #
 # PYTHON_IMAGE is the base image of all stages. The PIP_* arguments are for networks that need their own package index,
 # and only the builder stages see them. See docs/guides/containers.md. BuildKit is not required.
-ARG PYTHON_IMAGE=python:3.11-slim-bookworm
+ARG PYTHON_IMAGE=python:3.15-slim
 
 # -- builder: a virtual environment with kvstore and its dependencies, pinned to the versions that the tests use
 FROM ${PYTHON_IMAGE} AS builder

@@ -1,5 +1,5 @@
 # `make run` starts three local nodes, and `make help` lists the other common targets.
-# The only requirement is python3 (3.11 or newer) with pip. A virtual environment is created on first use, with a faster
+# The only requirement is python3 (3.15 or newer) with pip. A virtual environment is created on first use, with a faster
 # build of the same Python version if deploy/choose_python.py finds one. Set PYTHON=... to choose the interpreter.
 
 PYTHON ?=
@@ -294,8 +294,8 @@ clean:
 
 # Some systems ship venv without pip. In that case, an existing pip installs pip into the new environment.
 $(VENV)/.made:
-	@"$${PYTHON:-python3}" -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-	  || { echo "kvstore needs Python 3.11 or newer: make PYTHON=/path/to/python3.11"; exit 1; }
+	@"$${PYTHON:-python3}" -c 'import sys; sys.exit(sys.version_info < (3, 15))' \
+	  || { echo "kvstore needs Python 3.15 or newer: make PYTHON=/path/to/python3.15"; exit 1; }
 	@python="$${PYTHON:-$$(python3 deploy/choose_python.py)}" && echo "creating $(VENV) with $$python" \
 	  && { "$$python" -m venv $(VENV) 2>/dev/null \
 	    || { "$$python" -m venv --clear --without-pip $(VENV) \

@@ -204,7 +204,7 @@ def run() -> int:
         result = kvstore.main(prog_name="kvstore", standalone_mode=False, windows_expand_args=False)
         sync_stdout()
         signals.require_complete_output()
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         return signals.report_interruption()
     except click.ClickException as error:
         error.show()

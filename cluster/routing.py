@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -36,8 +36,6 @@ from kvstore.cluster.transactions.outcomes import TransactionOutcome, Transactio
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.write_path.batch import OnOutcomes, RunningWrites
 from kvstore.storage.ballot import unix_ms_of
-
-Outcome = TypeVar("Outcome")
 
 
 class RequestRouter:
@@ -334,7 +332,7 @@ class RequestRouter:
         self._services.tasks.spawn(_deliver(operation, on_outcome), name)
 
 
-async def _await_outcome(begin: Callable[[Callable[[Outcome | Exception], None]], None]) -> Outcome:
+async def _await_outcome[Outcome](begin: Callable[[Callable[[Outcome | Exception], None]], None]) -> Outcome:
     outcome: Outcome | Exception = await await_callback(begin)
     if isinstance(outcome, Exception):
         raise outcome

@@ -88,7 +88,7 @@ def measure_interpreter(path: str) -> tuple[float, str] | None:
         )
         time_s, abi = run.stdout.split(maxsplit=1)
         return float(time_s), abi.strip()
-    except (OSError, ValueError, subprocess.SubprocessError):
+    except OSError, ValueError, subprocess.SubprocessError:
         return None
 
 

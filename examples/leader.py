@@ -26,7 +26,7 @@ async def lead(client: kvstore.AsyncClient, name: str, steps: float = STEPS_EACH
                     await client.incr("band/step", fence=election)
                     left -= 1
                     await asyncio.sleep(0.2)
-        except (kvstore.LockLost, kvstore.Fenced):
+        except kvstore.LockLost, kvstore.Fenced:
             print(f"{name} lost the leadership, and is a candidate again", flush=True)
 
 

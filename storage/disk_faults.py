@@ -88,7 +88,7 @@ class DiskControl:
 def _read_delay_s(control_file: Path) -> float:
     try:
         return max(0.0, float(control_file.read_text()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0.0
 
 

@@ -120,7 +120,7 @@ class RangeBlock(Struct, array_like=True, gc=False):
 
     def add_summary(self, number: int, summary: Iterable[int]) -> None:
         """Add to the summary of a slice. The summary of two disjoint sets of keys is the sum of their summaries."""
-        first, second, live, undecided = map(add, self.summaries.pop(number, EMPTY_SUMMARY), summary)
+        first, second, live, undecided = map(add, self.summaries.pop(number, EMPTY_SUMMARY), summary, strict=False)
         if (total := (first, second, live, undecided)) != EMPTY_SUMMARY:
             self.summaries[number] = total
 

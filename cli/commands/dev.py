@@ -76,7 +76,7 @@ def resolve_layout(data_dir: Path, layout_options: Mapping[str, Any], new_cluste
         return replace(Layout(), **requested)
     except (OSError, ValueError) as error:
         raise CommandFailed(f"Cannot read {data_dir / 'dev.json'}: {error}") from error
-    except (KeyError, TypeError, RecursionError):
+    except KeyError, TypeError, RecursionError:
         raise CommandFailed(f"Cannot read {data_dir / 'dev.json'}: `kvstore dev` did not write this file") from None
     if new_cluster:
         layout = replace(layout, base_port=requested.get("base_port", layout.base_port))

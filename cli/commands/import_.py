@@ -30,7 +30,7 @@ from kvstore.tools.transfer.loader import FileOptions, Loader
 def _check_encoding(_: click.Context, __: click.Parameter, name: str | None) -> str | None:
     try:
         "a".encode(name or "utf-8")
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         raise click.BadParameter(f"{name!r} is not a known encoding. Examples are utf-8 and windows-1252.") from None
     return name or None
 

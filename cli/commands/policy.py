@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -22,7 +22,6 @@ from kvstore.values import Policy
 if TYPE_CHECKING:
     from kvstore import AsyncClient
 
-Result = TypeVar("Result")
 _FLAGS = [setting.flag for setting in SETTINGS]
 _QUOTA_FIELDS = (*(setting.name for setting in QUOTA_SETTINGS), "keys_used", "bytes_used")
 """The fields that are shown only if there is a quota."""
@@ -106,7 +105,7 @@ def update_command(options: CliOptions, /, prefix: str, unset: tuple[str, ...], 
     _change(options, lambda client: client.update_policy(prefix, **changes, timeout=options.timeout), "updating")
 
 
-def _with_warnings(options: CliOptions, call: Callable[[AsyncClient], Awaitable[Result]], verb: str) -> Result:
+def _with_warnings[Result](options: CliOptions, call: Callable[[AsyncClient], Awaitable[Result]], verb: str) -> Result:
     with showing_client_log(lambda text: note(f"kvstore: warning: {escape_unprintable(text)}"), logging.WARNING):
         return with_client(options, call, f"{verb} the policy")
 

@@ -74,7 +74,9 @@ def txn_command(options: CliOptions, *, source: str, fence: str | None) -> None:
             key = escape_unprintable(error.fields["key"])
             error.detail = f"{error.detail.rstrip('.')}. The transaction failed on the key {key!r}."
         raise
-    show_rows("results", [*map(_result_row, steps, results)], ["key", "version", "value", "old"], options.output)
+    show_rows(
+        "results", [*map(_result_row, steps, results, strict=False)], ["key", "version", "value", "old"], options.output
+    )
 
 
 def _read_document(source: str) -> _TxnDocument:

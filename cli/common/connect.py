@@ -6,7 +6,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -21,10 +21,10 @@ if TYPE_CHECKING:  # Importing the client takes 0.2 s, and `serve` and `--help` 
     from kvstore.client.async_client import AsyncClient
     from kvstore.values import Consistency
 
-Result = TypeVar("Result")
 
-
-def with_nodes(options: CliOptions, work: Callable[[Nodes], Awaitable[Result]], *, is_bulk: bool = False) -> Result:
+def with_nodes[Result](
+    options: CliOptions, work: Callable[[Nodes], Awaitable[Result]], *, is_bulk: bool = False
+) -> Result:
     """Run `work` with an HTTP client for the cluster on a new event loop, and return its result.
 
     A node that fails is not tried again, so that the user sees an error immediately and can decide whether to retry.
@@ -55,7 +55,7 @@ def no_response_as_unreachable() -> Iterator[None]:
         raise
 
 
-def with_store(
+def with_store[Result](
     options: CliOptions, work: Callable[[Store], Awaitable[Result]], change: str = "", **store_options: bool
 ) -> Result:
     """Open the selected cluster, engine or file as a Store, run `work` on a new event loop, and return its result.
@@ -75,7 +75,9 @@ def with_store(
         return run(session(create_store(selected, **store_options)))
 
 
-def with_client(options: CliOptions, work: Callable[[AsyncClient], Awaitable[Result]], change: str = "") -> Result:
+def with_client[Result](
+    options: CliOptions, work: Callable[[AsyncClient], Awaitable[Result]], change: str = ""
+) -> Result:
     """Run `work` with a client, for the methods that a Store lacks. `change` is as for `with_store()`."""
 
     async def session(selected: CliOptions) -> Result:

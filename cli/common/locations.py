@@ -139,7 +139,7 @@ async def addresses_where(
         try:
             async with asyncio.timeout(ADDRESS_TIMEOUT_S):
                 return await is_true(StoreEndpoint(store, prefix, ADDRESS_TIMEOUT_S, lambda _: None))
-        except (KvstoreError, TimeoutError):
+        except KvstoreError, TimeoutError:
             return False
         finally:
             await store.close()

@@ -228,7 +228,9 @@ KEY = ParsedType("key", _parse_key)
 COUNT = ParsedType("count", _parse_replica_count)
 
 
-def combine_options(*options: Callable[[Decorated], Decorated]) -> Callable[[Decorated], Decorated]:
+def combine_options[Decorated: Callable[..., Any]](
+    *options: Callable[[Decorated], Decorated],
+) -> Callable[[Decorated], Decorated]:
     """Combine several option decorators into one. `--help` lists the options in the given order."""
 
     def apply(command: Decorated) -> Decorated:

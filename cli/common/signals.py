@@ -98,7 +98,7 @@ def _set_handler(number: int, handler: Any) -> None:
         signal.signal(number, handler)
 
 
-def run(work: Coroutine[Any, Any, Result]) -> Result:
+def run[Result](work: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine on a new event loop and return its result. Raises KeyboardInterrupt if a signal cancelled it."""
     import asyncio  # noqa: PLC0415
 
@@ -145,7 +145,7 @@ def report_interruption() -> int:
     return state.exit_code
 
 
-async def track_change(description: str, work: Awaitable[Result]) -> Result:
+async def track_change[Result](description: str, work: Awaitable[Result]) -> Result:
     """Await a write request, and report its outcome as unknown if a signal interrupts the command in the meantime.
 
     `description` names the write, such as "creating the token". It is inserted into the messages "the outcome of ... is

@@ -16,7 +16,7 @@ def _parse_past_time(text: str) -> datetime:
     now = datetime.now(UTC)
     try:
         time = _parse_time(text.strip(), now)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         time = None
     if time is None or time.tzinfo is None or time.timestamp() < 0:
         raise ValueError(

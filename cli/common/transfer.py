@@ -6,7 +6,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -33,7 +33,6 @@ from kvstore.tools.transfer.report import TransferReport
 if TYPE_CHECKING:
     from kvstore.client.async_client import AsyncClient
 
-Result = TypeVar("Result")
 
 DEFAULT_CONCURRENCY = 16
 """The default number of parallel requests. It keeps three nodes busy, but leaves them capacity for other clients."""
@@ -79,7 +78,7 @@ transfer_options = combine_options(
 )
 
 
-def run_transfer(
+def run_transfer[Result](
     command_name: str,
     options: CliOptions,
     transfer: Callable[[AsyncClient, ProgressDisplay], Awaitable[Result]],

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from math import inf
 from operator import attrgetter
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
 from kvstore.cluster.membership.topology import Topology
@@ -133,10 +133,7 @@ class RoundOwner(Protocol):
     context: ProtocolContext
 
 
-OwnerType = TypeVar("OwnerType", bound=RoundOwner)
-
-
-class Round(HasDeadline, Generic[OwnerType]):
+class Round[OwnerType: RoundOwner](HasDeadline):
     """Sends one message with many writes to their replicas, and counts the votes for each write.
 
     Subclasses define what happens to a write that reaches a quorum, must be retried on its own, or times out. A

@@ -9,13 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
 CANCEL_AGAIN_S = 0.5
 """How long to wait before a task is cancelled again. A task normally stops well within this time."""
-Result = TypeVar("Result")
 log = structlog.get_logger()
 
 
@@ -27,20 +26,22 @@ def call_safely(callback: Callable[..., object], *arguments: object) -> None:
         log.exception("a callback failed", callback=getattr(callback, "__qualname__", repr(callback)))
 
 
-def set_result_once(future: asyncio.Future[Result], result: Result) -> None:
+def set_result_once[Result](future: asyncio.Future[Result], result: Result) -> None:
     """Set the result of the future, unless the future is already done or cancelled."""
     if not future.done():
         future.set_result(result)
 
 
-async def await_callback(begin: Callable[[Callable[[Result], None]], object]) -> Result:
+async def await_callback[Result](begin: Callable[[Callable[[Result], None]], object]) -> Result:
     """Call `begin` with a callback, and return the first value that the callback gets."""
     future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
     begin(partial(set_result_once, future))
     return await future
 
 
-async def await_with_timer(future: asyncio.Future[Result], first_s: float, on_timer: Callable[[], float]) -> Result:
+async def await_with_timer[Result](
+    future: asyncio.Future[Result], first_s: float, on_timer: Callable[[], float]
+) -> Result:
     """Await the future, and call `on_timer` after `first_s` seconds if the future is still pending.
 
     `on_timer` may resolve the future, and returns the seconds until its next call.

@@ -6,18 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from threading import Thread
-from typing import TypeVar
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
-def batched(items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
+def batched[Item](items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
     """Split the items into consecutive slices of at most `size`, like itertools.batched() in Python 3.12."""
     return (items[start : start + size] for start in range(0, len(items), size))
 
 
-def in_batches(
+def in_batches[Item](
     items: Iterable[Item], size_of: Callable[[Item], int], size_max: int, count_max: int | None = None
 ) -> Iterator[list[Item]]:
     """Group items into batches within both limits. An item that exceeds `size_max` gets a batch of its own."""
@@ -37,7 +33,7 @@ def in_batches(
         yield batch
 
 
-async def for_each_concurrently(
+async def for_each_concurrently[Item](
     items: Iterable[Item], work: Callable[[Item], Awaitable[None]], concurrency: int
 ) -> None:
     """Call `work` for every item, with at most `concurrency` calls running at a time.
@@ -58,7 +54,7 @@ async def for_each_concurrently(
         raise errors.exceptions[0] from None
 
 
-def in_daemon_thread(call: Callable[[], Result], name: str) -> Future[Result]:
+def in_daemon_thread[Result](call: Callable[[], Result], name: str) -> Future[Result]:
     """Start a blocking call in a new thread. Unlike with `asyncio.to_thread()`, the process can exit before it ends."""
     future = Future[Result]()
     future.set_running_or_notify_cancel()  # A waiter that is cancelled must not cancel the future for the others.

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from io import SEEK_END
-from typing import IO, Generic, TypeVar
+from typing import IO
 
 from msgspec import msgpack
 
@@ -123,10 +123,7 @@ class ReplicaSnapshot:
             self._file.close()
 
 
-Snapshot = TypeVar("Snapshot", bound=ReplicaSnapshot)
-
-
-class OpenSnapshots(Generic[Snapshot]):
+class OpenSnapshots[Snapshot: ReplicaSnapshot]:
     """Holds a replica's snapshots of one kind, follows its writes while any is open, and drops the idle ones."""
 
     def __init__(self, services: NodeServices, idle_s_max: float) -> None:

@@ -40,7 +40,7 @@ services:
       context: ../..
       target: runtime
       args:
-        PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.11-slim-bookworm}
+        PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.15-slim}
         PIP_INDEX_URL:
         PIP_EXTRA_INDEX_URL:
         PIP_TRUSTED_HOST:

@@ -28,5 +28,5 @@ async def probe_identity(url: str, tls: ssl.SSLContext | None = None) -> Identit
             session.get(url + LIVE, ssl=tls or False, allow_redirects=False) as response,
         ):
             return Identity.from_headers(response.headers)
-    except (aiohttp.ClientError, OSError, ValueError):  # An invalid host name raises ValueError.
+    except aiohttp.ClientError, OSError, ValueError:  # An invalid host name raises ValueError.
         return None

@@ -8,7 +8,7 @@ steps to add an operation.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 from msgspec import Struct
 
@@ -17,7 +17,6 @@ from kvstore.api.paths import KEYS
 from kvstore.cluster.model import operations as model
 from kvstore.errors import BadRequest
 
-A = TypeVar("A", bound=model.Action)
 PermissionName = Literal["read", "write"]
 ResultKind = Literal["value", "old value", "number", "version", "size", "expiry"]
 """What an operation returns: the value that it read or replaced, or the new number, version, size or expiry time.
@@ -39,7 +38,7 @@ class Operands(Struct, frozen=True, gc=False):
     value_bytes_max: int
 
 
-class OperationSpec(Struct, Generic[A], frozen=True, kw_only=True):
+class OperationSpec[A: model.Action](Struct, frozen=True, kw_only=True):
     """One row of the table of operations."""
 
     name: str

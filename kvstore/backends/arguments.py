@@ -18,7 +18,7 @@ from enum import Enum
 from functools import partial
 from itertools import compress
 from pathlib import PurePath
-from typing import Any, SupportsBytes, TypeVar, get_args
+from typing import Any, SupportsBytes, get_args
 from uuid import UUID
 
 import msgspec
@@ -37,9 +37,6 @@ from kvstore.values import BatchStep, Compare, Count, Delete, Fence, Fencing, Ma
 from kvstore.values.fences import AbsoluteFence, NamespacedFence
 from kvstore.values.pydantic_models import encode_model, encode_value
 from kvstore.values.pydantic_types import is_model_class, is_pydantic_type
-
-T = TypeVar("T")
-S = TypeVar("S", bound=TxnStep)
 
 IDEMPOTENCY_KEY_CHARACTERS_MAX = 255
 """The maximum length of an idempotency key, which is also what a node accepts."""
@@ -198,7 +195,7 @@ def to_replica_count(name: str, argument: Count) -> Count:
     return argument if isinstance(argument, str) else to_int(name, argument)
 
 
-def optional(convert: Callable[[str, Any], T], name: str, argument: object) -> T | None:
+def optional[T](convert: Callable[[str, Any], T], name: str, argument: object) -> T | None:
     """Apply `convert` to an optional argument. None stays None."""
     return None if argument is None else convert(name, argument)
 
@@ -329,7 +326,7 @@ _DEFAULTS: dict[type, tuple[object, ...]] = {
 """The default values of each operation's fields. Most fields have these, and skipping their converters saves time."""
 
 
-def normalize_operation(operation: S) -> S:
+def normalize_operation[S: TxnStep](operation: S) -> S:
     """Return a copy of a Put, Get or other operation, with each field type-checked and converted.
 
     `create=True` is replaced by the equivalent `if_match=None`.
@@ -340,7 +337,7 @@ def normalize_operation(operation: S) -> S:
             *others, last = (step.__name__ for step in get_args(TxnStep))
             raise TypeError(f"An operation must be a {', '.join(others)} or {last}, not {kind.__name__}.")
         defaults = _DEFAULTS[spec_of(operation).step]
-    are_given = map(operator.is_not, astuple(operation), defaults)
+    are_given = map(operator.is_not, astuple(operation), defaults, strict=False)
     fields: dict[str, Any] = {}
     for name in compress(kind.__struct_fields__, are_given):
         fields[name] = _CONVERTERS[name](getattr(operation, name))

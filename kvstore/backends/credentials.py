@@ -15,13 +15,12 @@ from contextlib import contextmanager
 from dataclasses import astuple, dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from kvstore.api.parsers.addresses import is_remote
 from kvstore.process.interruptions import raise_if_interruption
 
 File = str | os.PathLike[str]
-T = TypeVar("T")
 
 FILE_SETTINGS = ("token_file", "ca", "cert", "key")
 VARIABLES = {name: f"KVSTORE_{name.upper()}" for name in ("token", *FILE_SETTINGS)}
@@ -153,7 +152,7 @@ class Credentials:
 NO_CREDENTIALS = Credentials()
 
 
-class _ReloadedFromFiles(Generic[T]):
+class _ReloadedFromFiles[T]:
     """A value that is loaded from some files, and is reloaded whenever one of the files changes."""
 
     def __init__(self, load: Callable[[], T], *files: str) -> None:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from kvstore.backends.store import BatchResults
 from kvstore.errors import TooLarge
 
-T = TypeVar("T")
 
-
-async def send_halving_if_too_large(
+async def send_halving_if_too_large[T](
     send: Callable[[Sequence[T]], Awaitable[BatchResults]], operations: Sequence[T]
 ) -> BatchResults:
     """Send the operations together, and return one result for each operation.

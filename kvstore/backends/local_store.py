@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -53,14 +53,13 @@ class LocalStore(ABC):
 
     async def write(self, operation: values.Put | values.Delete, options: CallOptions) -> values.Written:
         """Put or delete one key. A put with `keep_ttl` depends on the old value, so it runs as a transaction."""
-        written: values.Written
         if isinstance(operation, values.Put) and operation.keep_ttl:
             (written,) = await self.txn([], [operation], options)
         else:
             level = self._consistency_level(options)
             results = await self._run_operation(local_ops.validate_operation(operation, level), level, options)
             (written,) = self._finish(results, options)
-        return written
+        return cast(values.Written, written)
 
     async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
         """Run an atomic operation, and return its result. A weak increment or append is applied at once."""

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 from kvstore.backends.history import HistoryStore
 from kvstore.backends.store import BlockingStore, DirectReads, PrefetchingStore, Store
 from kvstore.errors import Unsupported
 from kvstore.scheduling.cleanups import Cleanups
-
-T = TypeVar("T")
 
 
 class KeepsHistory(Protocol):
@@ -30,7 +28,7 @@ class FullStore(Store, BlockingStore, DirectReads, PrefetchingStore, KeepsHistor
     """A store that has every optional member."""
 
 
-def optional_member(store: Store, select: Callable[[FullStore], T]) -> T | None:
+def optional_member[T](store: Store, select: Callable[[FullStore], T]) -> T | None:
     """Return the member that `select` reads from the store, or None if the store lacks it. mypy checks `select`."""
     try:
         return select(cast("FullStore", store))

@@ -7,7 +7,7 @@ import random
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -17,8 +17,6 @@ from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import ConditionFailed, KvstoreError, ReadTimedOut, TooLarge
 from kvstore.scheduling import waits
 from kvstore.values import Entry, ListPage, Receipt
-
-T = TypeVar("T")
 
 GONE = "snapshot-gone"
 """The error code of a page that a store cannot read from the snapshot."""
@@ -44,7 +42,7 @@ def require_strong(consistency: str | None) -> None:
         validation.require_strong("snapshot listing", validation.level(consistency), "read")
 
 
-async def read(store: Store, options: CallOptions, read_pages: Callable[[CallOptions], Awaitable[T]]) -> T:
+async def read[T](store: Store, options: CallOptions, read_pages: Callable[[CallOptions], Awaitable[T]]) -> T:
     """Call `read_pages` with options that make all its pages show one moment, and return its result.
 
     If the store loses the snapshot, `read_pages` is called again, and must discard the pages of the earlier call.

@@ -56,7 +56,6 @@ from kvstore.scheduling import waits
 from kvstore.scheduling.tasks import wait_until_ended
 from kvstore.values import Consistency, Data, Decision, Duration, LockInfo, LockInfos, Put
 
-T = TypeVar("T")
 HolderType = TypeVar("HolderType", bound=AsyncLeaseHolder)
 
 
@@ -577,6 +576,6 @@ class _AsyncNamespace(AsyncClient):
         return self._store
 
 
-def _alive(objects: weakref.WeakKeyDictionary[T, None]) -> list[T]:
+def _alive[T](objects: weakref.WeakKeyDictionary[T, None]) -> list[T]:
     """Return the keys. Unlike an iteration, this cannot fail if another thread adds one."""
     return [found for reference in objects.keyrefs() if (found := reference()) is not None]

@@ -237,7 +237,7 @@ class Registration:
         """
         try:
             self._run(self._registration.start)
-        except (KvstoreError, RuntimeError):
+        except KvstoreError, RuntimeError:
             raise
         except BaseException:  # This thread was interrupted, by Ctrl-C for example, and the key may have been written.
             self._run(self._registration._undo_start, self._registration._close_soon)

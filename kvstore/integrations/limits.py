@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast, get_args
+from typing import Any, Concatenate, TypeVar, cast, get_args
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -43,8 +43,6 @@ except ModuleNotFoundError as missing:
         name=missing.name,
     ) from missing
 
-Params = ParamSpec("Params")
-Result = TypeVar("Result")
 Window = TypeVar("Window", bound=msgspec.Struct)
 
 SCHEMES = (
@@ -277,7 +275,7 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
         self._ttl_s_min = error.fields["limit"]
 
 
-def _in_thread(
+def _in_thread[**Params, Result](
     method: Callable[Concatenate[KvstoreStorage, Params], Result],
 ) -> Callable[Concatenate[AsyncKvstoreStorage, Params], Coroutine[Any, Any, Result]]:
     """Return the asynchronous form of a method of KvstoreStorage, which runs the method in a worker thread."""
@@ -328,7 +326,7 @@ def _now() -> float:
     return time.time()  # noqa: TID251
 
 
-def _decode(found: kvstore.Value | None, kind: type[Window]) -> Window:
+def _decode[Window: msgspec.Struct](found: kvstore.Value | None, kind: type[Window]) -> Window:
     """Return the window that a key holds, or an empty window if the key does not exist."""
     return kind() if found is None else msgspec.json.decode(found.value, type=kind)
 

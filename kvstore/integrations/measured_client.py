@@ -208,7 +208,7 @@ def _measured_items(items: Generator[Any, Any, Any], call: Call, finish: Callabl
                 if item is end:
                     break
                 yield item
-    except (Exception, GeneratorExit):
+    except Exception, GeneratorExit:
         finish()
         raise
     finish()

@@ -25,9 +25,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from operator import getitem
-from typing import Generic, TypeVar, cast
-
-T = TypeVar("T")
+from typing import cast
 
 _MADV_WIPEONFORK = 18
 """The Linux advice that gives every child a page of zeros in place of a copy. The mmap module lacks the constant."""
@@ -79,7 +77,7 @@ def this_process() -> Process:
     return process
 
 
-class PerProcess(Generic[T]):
+class PerProcess[T]:
     """A value that each process creates for itself on first use. A child keeps its parent's value, but never sees it.
 
     It takes no lock, so threads that race may each call `create`. All of them get the same value.

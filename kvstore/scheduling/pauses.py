@@ -12,12 +12,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 from types import TracebackType
-from typing import TypeVar
 
 from kvstore.errors import KvstoreError
 from kvstore.scheduling import timers
-
-T = TypeVar("T")
 
 TICK_S = 0.25
 """Up to this much of a pause goes unnoticed, which is well below the timeouts of streams."""
@@ -117,7 +114,7 @@ def paused_s() -> float:
     return 0.0 if clock is None else clock.paused_s
 
 
-async def repeat_if_paused(read: Callable[[], Awaitable[T]]) -> T:
+async def repeat_if_paused[T](read: Callable[[], Awaitable[T]]) -> T:
     """Make a read that has an ordinary timeout, and repeat it once if it fails after a pause."""
     before_s = paused_s()
     try:

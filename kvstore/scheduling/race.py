@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from kvstore.scheduling import waits
 
-K = TypeVar("K")
-T = TypeVar("T")
 
-
-class Race(Generic[K, T]):
+class Race[K, T]:
     """Concurrent attempts at several candidates, such as addresses or nodes.
 
     An attempt returns None if it has failed and the others should go on. If it raises, the race ends with its error.
@@ -103,7 +100,7 @@ class Race(Generic[K, T]):
         return None
 
 
-async def first_result_of(
+async def first_result_of[K, T](
     candidates: Iterable[K], attempt: Callable[[K], Coroutine[Any, Any, T | None]], delay_s: float
 ) -> T | None:
     """Run a whole race in which each candidate is tried at most once."""

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
@@ -16,7 +14,7 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
     return loop
 
 
-def start_background_task(work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+def start_background_task[T](work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
     """Start a task that asyncio does not report if its loop is closed first. The caller must keep the task."""
     task = asyncio.get_running_loop().create_task(work, name=name)
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001

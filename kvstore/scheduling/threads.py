@@ -22,7 +22,7 @@ from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from kvstore.process.forks import Process, this_process
 from kvstore.process.unpatched import NativeSocket, is_patched, is_patched_by_gevent, monotonic, native_lock, unpatched
@@ -104,7 +104,7 @@ def let_threads_fall_asleep() -> None:
 def _is_asleep(task: Path) -> bool:
     try:
         return (task / "stat").read_bytes().rpartition(b")")[2].startswith(b" S")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 
@@ -191,7 +191,7 @@ def new_thread_queue() -> ThreadQueue[Any]:
     return _SocketQueue() if sys.version_info >= (3, 13) and hasattr(os, "fork") else _queue.SimpleQueue()
 
 
-class _SocketQueue(Generic[T]):
+class _SocketQueue[T]:
     """A queue whose one reader waits on a socket, so that the process can fork without Python's hooks.
 
     Since Python 3.13, a thread that waits on a queue or lock is linked into a global table of waiters, with an entry on

@@ -13,7 +13,6 @@ from kvstore.scheduling import timers
 from kvstore.scheduling.blocking_call import CURRENT_CALL, BlockingTask, suspend
 from kvstore.scheduling.tasks import ignore_error, running_loop
 
-T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 
@@ -47,7 +46,7 @@ def now_s() -> float:
     return monotonic() if is_blocking() else timers.clock_of(asyncio.get_running_loop())()
 
 
-def start(work: Coroutine[Any, Any, T], *, outlives_call: bool = False) -> Task[T]:
+def start[T](work: Coroutine[Any, Any, T], *, outlives_call: bool = False) -> Task[T]:
     """Run a coroutine concurrently. The caller must keep the task until it is done.
 
     A blocking call cancels its unfinished tasks when it ends. With `outlives_call`, the task pauses instead, and
@@ -88,7 +87,7 @@ async def stop(tasks: Collection[Task[Any]]) -> None:
         await wait(unfinished)
 
 
-async def gather(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def gather[T](works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run coroutines concurrently, and return their results in order."""
     tasks = [start(work) for work in works]
     try:

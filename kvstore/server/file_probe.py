@@ -6,16 +6,14 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from kvstore.cluster.runtime.workers import in_daemon_thread
 
 WAIT_S = 0.25
 """A healthy file system responds well within this time, even on a busy machine. Peers tolerate a much longer pause."""
-Result = TypeVar("Result")
 
 
-class FileProbe(Generic[Result]):
+class FileProbe[Result]:
     """Runs a call in a daemon thread, and raises TimeoutError if it is late.
 
     Until a late call has returned, further attempts fail at once, so a hang costs one wait and one thread.

@@ -66,12 +66,16 @@ class LatencySeries:
 
     def __add__(self, other: LatencySeries) -> LatencySeries:
         return LatencySeries(
-            self.count + other.count, self.seconds + other.seconds, [*map(add, self.buckets, other.buckets)]
+            self.count + other.count,
+            self.seconds + other.seconds,
+            [*map(add, self.buckets, other.buckets, strict=False)],
         )
 
     def __sub__(self, other: LatencySeries) -> LatencySeries:
         return LatencySeries(
-            self.count - other.count, self.seconds - other.seconds, [*map(sub, self.buckets, other.buckets)]
+            self.count - other.count,
+            self.seconds - other.seconds,
+            [*map(sub, self.buckets, other.buckets, strict=False)],
         )
 
     def quantile_s(self, quantile: float) -> float:

@@ -41,7 +41,7 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
     blocks = _read_blocks(path, "CERTIFICATE")
     try:
         return [x509.load_pem_x509_certificate(block) for block in blocks]
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         if any(block.startswith(b"-----BEGIN TRUSTED") for block in blocks):
             raise ValueError(
                 f"{path} is in OpenSSL's TRUSTED CERTIFICATE format. Convert it with `openssl x509 -in {path}`"
@@ -55,7 +55,7 @@ def read_pair(cert: Path, key: Path) -> tuple[list[x509.Certificate], PrivateKey
     private_key = _read_key(key)
     try:
         leaf = next((item for item in chain if item.public_key() == private_key.public_key()), None)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise ValueError(
             f"{cert} contains a certificate whose public key is corrupt or not supported for TLS"
         ) from None
@@ -73,7 +73,7 @@ def _read_key(path: Path) -> PrivateKeyTypes:
             f"the private key in {path} is encrypted, and kvstore does not ask for passphrases. "
             f"Write an unencrypted copy with `openssl pkey -in {path} -out NEW`"
         ) from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise ValueError(
             f"the private key in {path} is corrupt or not supported for TLS. Copy the file again"
         ) from None

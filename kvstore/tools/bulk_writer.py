@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from kvstore.errors import KvstoreError, QuotaExceeded
 
@@ -59,7 +59,7 @@ class RetryPolicy:
 
 
 @dataclass(frozen=True)
-class BulkWriter(Generic[Write, Operation]):
+class BulkWriter[Write, Operation]:
     """Sends batches of writes, and retries those that fail with a transient error."""
 
     operation_of: Callable[[Write], Operation]

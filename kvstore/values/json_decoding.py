@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import codecs
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from kvstore.values.json_types import decoder_of
 
-if TYPE_CHECKING:
-    import typing_extensions
-
-    Decoded = typing_extensions.TypeVar("Decoded", default=Any)
-else:
-    Decoded = TypeVar("Decoded")
+Decoded = TypeVar("Decoded", default=Any)
 ANY_JSON: Any = Any
 """The default type of decoded JSON, which stands for plain dictionaries, lists, text, numbers, booleans and None."""
 
 
-def decode_json(key: str, value: bytes | None, type: type[Decoded]) -> Decoded:
+def decode_json[Decoded](key: str, value: bytes | None, type: type[Decoded]) -> Decoded:
     """Decode the value of a key as JSON. Raise ValueError if it is missing, is not JSON, or does not fit the type."""
     decode = decoder_of(type)
     if value is None:

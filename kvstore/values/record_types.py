@@ -70,11 +70,14 @@ def stand_in(kind: Any, types: dict[str, Any]) -> tuple[type, Callable[[Any], An
     """Return a struct with the JSON form of a record but other field types, and a function that makes the record."""
     origin = get_origin(kind) or kind
     required, json_names, options = _layout(origin)
-    fields = [(name, each) if name in required else (name, each, msgspec.UNSET) for name, each in types.items()]
+    fields: list[Any] = [
+        (f"field_{number}", each) if name in required else (f"field_{number}", each, msgspec.UNSET)
+        for number, (name, each) in enumerate(types.items())
+    ]
     # The keys of a typed dictionary need not be identifiers, so the struct's fields are numbered.
     struct = msgspec.defstruct(
         origin.__name__,
-        [(f"field_{number}", *field[1:]) for number, field in enumerate(fields)],
+        fields,
         rename={f"field_{number}": json_names.get(name, name) for number, name in enumerate(types)},
         kw_only=True,
         **options,

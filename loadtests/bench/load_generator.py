@@ -35,7 +35,7 @@ CONNECT_BATCH = 100
 HEADERS_END = b"\r\n\r\n"
 
 Addresses = list[tuple[str, int]]
-Script = Generator[bytes, bytes, None]
+Script = Generator[bytes, bytes]
 """The behaviour of one client: a generator that yields requests and receives the complete responses. It may end."""
 RequestFactory = Callable[[int], bytes]
 """A function that returns the bytes of the request with a given number."""

@@ -27,7 +27,9 @@ def start_markdown(caption: str, headings: Sequence[str], examples: Sequence[Seq
 
     def print_row(row: Sequence[str]) -> None:
         first, *others = row
-        click.echo("| " + " | ".join([first.ljust(widths[0]), *map(str.rjust, others, widths[1:])]) + " |")
+        click.echo(
+            "| " + " | ".join([first.ljust(widths[0]), *map(str.rjust, others, widths[1:], strict=False)]) + " |"
+        )
 
     click.echo(f"\n{caption}\n")
     print_row(headings)

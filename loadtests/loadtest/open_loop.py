@@ -209,7 +209,8 @@ class OpenLoop:
         else:
             self._extra_requests += 1
         has_failed = bool(details.get("exception"))
-        self._recorder.record(f"{request_type} {name}", response_time or 0, has_failed, sender and sender.sample)
+        sample = sender.sample if sender else None
+        self._recorder.record(f"{request_type} {name}", response_time or 0, has_failed, sample)
         self._fire(request_type=request_type, name=name, response_time=response_time, **details)
 
     def _record_loss(self, loss: tuple[str, str], due_s: float, sample: Sample) -> None:

@@ -55,7 +55,7 @@ class LoadResponse(Struct, frozen=True):
             return tag
         try:
             return str(json.loads(self.body)["version"])
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return ""
 
     @property

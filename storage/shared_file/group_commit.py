@@ -14,7 +14,7 @@ import copy
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from kvstore.process.unpatched import NativeRLock, monotonic, native_lock
 from kvstore.storage.engine import CommitFailed, StorageError
@@ -32,7 +32,7 @@ FOLLOWER_CHECK_S = 0.05
 """How often a waiting write checks whether its leader was interrupted before it could wake anyone."""
 
 
-class QueuedWrite(Generic[T]):
+class QueuedWrite[T]:
     """One write that waits for a group commit, with the result or error of its latest attempt."""
 
     def __init__(self, work: Callable[[WriteTransaction], T]) -> None:

@@ -66,7 +66,7 @@ def header_checksums(
         columns = (keys, *numbers, content_types, expiries_ms, fences, value_checksums, value_sizes)
         return list(map(header_checksum, zip(*columns, strict=False)))
     lengths = (map(len, keys), map(len, content_types), repeat(ABSENT), value_sizes)
-    headers = map(pack_header_numbers, *numbers, expiries_ms, *lengths, value_checksums)
+    headers = map(pack_header_numbers, *numbers, expiries_ms, *lengths, value_checksums, strict=False)
     return list(map(crc32, map(b"".join, zip(headers, keys, content_types, strict=True))))
 
 
@@ -108,7 +108,7 @@ def matches_checksum(checksum_of: Callable[..., int], row: tuple[Any, ...]) -> b
     """Return True if the last column of `row` is the checksum of the others. Wrong column types give False."""
     try:
         return bool(checksum_of(*row[:-1]) == row[-1])
-    except (AttributeError, TypeError, struct.error):
+    except AttributeError, TypeError, struct.error:
         return False
 
 

@@ -229,6 +229,6 @@ def find_row_corruption(row: SqlRow) -> str | None:
         extra = row[_EXTRA_FIELDS] if len(row) > _EXTRA_FIELDS else None
         if extra is not None and strip_checksum(row[0], extra) is None:
             return "is corrupt: its history column does not match its checksum"  # The message gives the stored name.
-    except (struct.error, TypeError):
+    except struct.error, TypeError:
         return "is corrupt: a column has the wrong type"
     return None

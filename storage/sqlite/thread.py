@@ -59,7 +59,7 @@ class DatabaseThread:
         return True
 
 
-def _deliver(future: asyncio.Future[T], on_done: OnDone[T] | None, outcome: T | BaseException) -> None:
+def _deliver[T](future: asyncio.Future[T], on_done: OnDone[T] | None, outcome: T | BaseException) -> None:
     if on_done is not None:
         on_done(outcome)
     if future.done():  # The caller was cancelled.

@@ -20,7 +20,7 @@ def third_party_imports(*, adapters):
         if any(path.is_relative_to(ROOT / name) for name in ("kvstore/integrations", "loadtests")) == adapters
         for plain, from_module in IMPORT.findall(path.read_text(encoding="utf-8"))
     }
-    built_in = {"", "kvstore", "typing_extensions", *sys.stdlib_module_names}  # Only type checkers import the third.
+    built_in = {"", "kvstore", *sys.stdlib_module_names}
     return {module for module in modules if module.partition(".")[0] not in built_in}
 
 

@@ -120,7 +120,7 @@ def select(patterns: Sequence[str]) -> list[Case]:
     """Return the cases that match any pattern. A pattern gives the first parts of a name, with shell wildcards."""
 
     def matches(name: str) -> bool:
-        return any(all(map(fnmatchcase, name.split("/"), pattern.split("/"))) for pattern in patterns)
+        return any(all(map(fnmatchcase, name.split("/"), pattern.split("/"), strict=False)) for pattern in patterns)
 
     patch_product()
     return [

@@ -214,7 +214,7 @@ class SimulationLoop(asyncio.AbstractEventLoop):
                 return
         try:
             handle.context.run(handle.callback, *handle.arguments)
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             raise
         except BaseException as error:
             self.errors.append(f"{handle.callback!r} raised {error!r}")

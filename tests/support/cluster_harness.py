@@ -61,7 +61,7 @@ def is_running(pid: int) -> bool:
     """Return whether the process with this pid is running. A zombie process does not count as running."""
     try:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return state not in {"Z", "X"}
 

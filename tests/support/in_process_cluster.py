@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from enum import Enum
 from random import Random
 from types import MappingProxyType
-from typing import TypeVar
 
 from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.link.frames import needs_latest_protocol
@@ -70,7 +69,6 @@ DEADLINE_SLACK_S = 3 * DEADLINE_CHECK_S
 ROUND_TRIP_S = 0.01
 """A time within which every request that was sent has arrived and has been answered."""
 MANY_KEYS = [b"key-%d" % number for number in range(1000)]
-Result = TypeVar("Result")
 
 
 class BatchOutcomes(dict[int, WriteOutcome]):
@@ -447,7 +445,7 @@ async def until(condition: Callable[[], object], timeout_s: float = 60.0) -> Non
             await asyncio.sleep(ROUND_TRIP_S)
 
 
-async def _await_by_deadline(request: Awaitable[Result], timeout_s: float) -> Result:
+async def _await_by_deadline[Result](request: Awaitable[Result], timeout_s: float) -> Result:
     return await asyncio.wait_for(request, timeout_s + DEADLINE_SLACK_S)
 
 

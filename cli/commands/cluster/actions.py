@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from kvstore.api.paths import ABORT, CLUSTER, COMMIT, PLAN, PROGRESS, RECOVER
 from kvstore.backends.cluster.nodes import Nodes
@@ -24,8 +23,6 @@ UNKNOWN_OUTCOME_TIMEOUT_S = 60.0
 """How long a request with an unknown outcome is retried before the command gives up."""
 RETRY_INTERVAL_S = 0.5
 """The pause between two retries of a request with an unknown outcome."""
-
-T = TypeVar("T")
 
 
 class ClusterActions:
@@ -173,7 +170,7 @@ class ClusterActions:
             )
 
 
-async def _retry_until_known(send: Callable[[], Awaitable[T]]) -> T:
+async def _retry_until_known[T](send: Callable[[], Awaitable[T]]) -> T:
     """Send an idempotent membership request, and retry it for as long as its outcome is unknown.
 
     After an unknown outcome, only a success or a rejection by the members (ConditionFailed) shows what happened. Any

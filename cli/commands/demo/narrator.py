@@ -14,7 +14,7 @@ import textwrap
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TextIO, TypeVar
+from typing import TextIO
 
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.terminal.output import escape_unprintable, json_text
@@ -59,8 +59,6 @@ _GREEN = "\x1b[32m"
 _RED = "\x1b[1;31m"
 _BOLD = "\x1b[1m"
 _PLAIN = "\x1b[0m"
-
-Result = TypeVar("Result")
 
 
 @dataclass
@@ -166,7 +164,7 @@ class Narrator:
         print(text, file=self._stream, flush=True)
 
 
-async def poll_until(
+async def poll_until[Result](
     probe: Callable[[], Awaitable[Result | None]], description: str, timeout_s: float = WAIT_TIMEOUT_S
 ) -> Result:
     """Call `probe` repeatedly until it returns something other than None, and return that result.

@@ -62,5 +62,5 @@ def _is_encryption_key(file: str) -> bool:
     path = os.path.expanduser(file)
     try:
         return os.path.isfile(path) and bool(read_key_file(Path(path)))  # Reading a pipe would consume its content.
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -19,8 +19,6 @@ from kvstore.cli.common.keys.results import show_receipt, write_result_fields
 from kvstore.cli.common.terminal.output import escape_unprintable, show_fields
 from kvstore.errors import KvstoreError
 from kvstore.values import AtomicUpdate, Delete, Fence, Put
-
-T = TypeVar("T")
 
 
 def to_call_options(options: CliOptions) -> CallOptions:
@@ -39,7 +37,7 @@ def to_read_options(options: CliOptions, max_staleness: float | None, fence: Fen
     return with_bound(CallOptions(timeout_s=options.timeout), max_staleness, fence=fence)
 
 
-def run_request(
+def run_request[T](
     options: CliOptions, request: Callable[[Store, CallOptions], Awaitable[T]], change: str = "", is_bulk: bool = False
 ) -> T:
     """Open the selected store, run a request against it, and return the request's result.

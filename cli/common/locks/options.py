@@ -100,7 +100,7 @@ def default_owner(pid: int) -> str:
     """Return "user@host:pid" as the owner name of a lock, so that other users can see who holds it."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError, ImportError):  # A container's user id may have no name, and Windows may lack USERNAME.
+    except KeyError, OSError, ImportError:  # A container's user id may have no name, and Windows may lack USERNAME.
         user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
     suffix = f":{pid}"
     user_and_host = f"{user}@{socket.gethostname()}".encode("utf-8", "replace")[: OWNER_BYTES_MAX - len(suffix)]

@@ -140,7 +140,7 @@ class CommandProcess:
             return bool(self._descendants())
         try:
             os.killpg(self._process.pid, 0)
-        except (ProcessLookupError, PermissionError):  # Another user's processes cannot be killed, so do not wait.
+        except ProcessLookupError, PermissionError:  # Another user's processes cannot be killed, so do not wait.
             return False
         return True
 

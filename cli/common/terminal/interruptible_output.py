@@ -12,7 +12,7 @@ from kvstore.cli.common import signals
 from kvstore.process.platforms import IS_POSIX
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from collections.abc import Buffer
 
 GRACE_S = 0.5
 """How long a stream waits for its reader in total after a signal. A working reader gets the last lines in this time."""

@@ -34,7 +34,7 @@ def table_lines(rows: Sequence[Row], width: int) -> Iterator[str]:
         if is_last_below:
             cells[-1] = []
         for pieces in zip_longest(*cells, fillvalue=""):
-            yield GAP.join(map(_pad, pieces, widths)).rstrip()
+            yield GAP.join(map(_pad, pieces, widths, strict=False)).rstrip()
         if is_last_below:
             yield from (GAP + piece.rstrip() for piece in _wrap(row[-1], width - len(GAP)))
 

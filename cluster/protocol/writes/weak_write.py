@@ -203,7 +203,7 @@ class WeakWrite:
         is_this_write = found is not None and found.value_version == self.record.version
         return found.version if found is not None and is_this_write else self.record.version
 
-    def _replicate_further(self, committed: Record) -> Generator[Step, Replies, None]:
+    def _replicate_further(self, committed: Record) -> Generator[Step, Replies]:
         """Copy the record that superseded the write to more replicas, for a request with `w` above a majority."""
         node_ids = yield from ExtraReplication(
             self.key, committed, needed=self.needed, majority=self.majority, votes=self.votes

@@ -351,7 +351,7 @@ class ReplicaComparer:
         own_sums = self._services.trees.leaf_sums(request.partition, short=request.short)
         peer_sums = unpack(request.sums, short=request.short)
         leaves = self._services.trees.leaves_of(request.partition)
-        return LeavesCompared(list(compress(leaves, map(ne, own_sums, peer_sums))))
+        return LeavesCompared(list(compress(leaves, map(ne, own_sums, peer_sums, strict=False))))
 
     async def _reply_with_entries(self, request: CompareEntries, respond: Respond, token: int) -> None:
         try:

@@ -39,7 +39,7 @@ def decrypt_names(encrypted: bytes, encryption_key: bytes, names_max: int) -> li
     try:  # A client knows its encryption key, so even names that decrypt are untrusted input.
         data = _cipher(encryption_key).decrypt(encrypted, None)
         text = zlib.decompressobj(-zlib.MAX_WBITS).decompress(data, names_max * (KEY_BYTES_MAX + 1)).decode()
-    except (InvalidTag, zlib.error, UnicodeDecodeError):
+    except InvalidTag, zlib.error, UnicodeDecodeError:
         return []
     return [name for name in text.encode().split(b"\0", names_max)[:names_max] if 0 < len(name) <= KEY_BYTES_MAX]
 

@@ -56,7 +56,7 @@ class SessionVersions:
         try:
             packed = b64decode(encoded + "=" * (-len(encoded) % 4), b"-_", validate=True)
             entries = list(_ENTRY.iter_unpack(packed))
-        except (ValueError, struct.error):
+        except ValueError, struct.error:
             raise ValueError(
                 f"it is not a valid session token; send the {HEADER} header of the last response, "
                 f"or `{NEW}` to start a session"

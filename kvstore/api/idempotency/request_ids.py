@@ -54,7 +54,7 @@ def parse(text: str, checksum: int) -> RequestId | None:
     """Return the request id that an idempotency key encodes, or None if the key is an ordinary idempotency key."""
     if (fields := _FIELDS.fullmatch(text)) is None:
         return None
-    client, number, created_ms, finished_below = map(int, fields.groups(), _HEXADECIMAL)
+    client, number, created_ms, finished_below = map(int, fields.groups(), _HEXADECIMAL, strict=False)
     is_valid = created_ms in _CREATED_MS and finished_below <= number
     return RequestId(client, number, created_ms, finished_below, checksum) if is_valid else None
 

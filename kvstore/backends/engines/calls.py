@@ -236,7 +236,7 @@ def contention_error() -> errors.Overloaded:
     return errors.Overloaded("Timeout: other requests kept changing the same keys. Nothing was written. Try again.")
 
 
-async def map_concurrently(work: Callable[[Any], Awaitable[T]], items: Iterable[Any]) -> dict[Any, T]:
+async def map_concurrently[T](work: Callable[[Any], Awaitable[T]], items: Iterable[Any]) -> dict[Any, T]:
     """Run `work` on each item, CONCURRENCY_MAX at a time, and return the results keyed by item.
 
     The first error cancels the remaining work and is raised.

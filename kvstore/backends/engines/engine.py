@@ -9,11 +9,9 @@ Engine declares the required members. The protocols after it declare the optiona
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
-from typing import NamedTuple, Protocol, TypeVar, cast, runtime_checkable
+from typing import NamedTuple, Protocol, cast, runtime_checkable
 
 from kvstore.errors import Unavailable
-
-T = TypeVar("T")
 
 
 class Cell(NamedTuple):
@@ -357,7 +355,7 @@ class FullEngine(
     """An engine that has every optional member."""
 
 
-def optional_member(engine: Engine, select: Callable[[FullEngine], T]) -> T | None:
+def optional_member[T](engine: Engine, select: Callable[[FullEngine], T]) -> T | None:
     """Return the member that `select` reads from the engine, or None if the engine lacks it or has set it to None.
 
     Unlike a name in a string, `select` is checked by mypy. isinstance() with a protocol is too slow for every call, and

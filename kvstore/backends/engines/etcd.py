@@ -377,7 +377,7 @@ class Etcd:
             # The request was sent between two logins, or before authentication was enabled in etcd.
             self._token = self._token or None
             raise LoginEnded(denied.detail) from None
-        except (errors.Unavailable, errors.OutcomeUnknown):  # The next clause handles the remaining outage.
+        except errors.Unavailable, errors.OutcomeUnknown:  # The next clause handles the remaining outage.
             self.outages += 1
             self._fail_over_from(member)
             raise

@@ -54,7 +54,7 @@ async def delete_expired(call: EngineCall, cells: Sequence[Cell]) -> bool:
     except TooLarge:
         half = len(cells) // 2
         return half > 0 and await delete_expired(call, cells[:half]) and await delete_expired(call, cells[half:])
-    except (NotAllowed, DiskFull):
+    except NotAllowed, DiskFull:
         return False
     return True
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from hashlib import blake2b
-from typing import TypeVar
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -24,8 +23,6 @@ from kvstore.backends.engines.engine import Cell
 from kvstore.cluster.model.locks.state import LockState
 from kvstore.errors import BadRequest, NotApplied, Unsupported
 from kvstore.storage.keyspace import end_of_prefix
-
-T = TypeVar("T")
 
 RESERVED = b"__kvstore/"
 """The prefix of all keys that kvstore stores for its own use."""
@@ -155,7 +152,7 @@ def is_visible(key: bytes) -> bool:
         return False
 
 
-def decode(cell: Cell, kind: type[T]) -> T:
+def decode[T](cell: Cell, kind: type[T]) -> T:
     """Decode the JSON value of one of kvstore's internal keys. Raise NotApplied if the JSON is invalid."""
     try:
         return msgspec.json.decode(cell.value, type=kind)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 
@@ -21,8 +20,6 @@ from kvstore.backends.forgetting import state_to_store
 from kvstore.cluster.model.locks.forgetting import RETENTION_MS, lowest_usable_fence
 from kvstore.cluster.model.locks.state import LockState, after_expiry
 from kvstore.errors import NotAllowed, NotApplied, TooLarge
-
-T = TypeVar("T")
 
 HORIZON_STEP_MS = 600_000
 """The horizon moves in steps, because each write of RETIRED makes concurrent grants and fenced writes start again."""
@@ -154,7 +151,7 @@ class Purge:
         return await self._commit(changes[:half]) | await self._commit(changes[half:]) if half else {*expected}
 
 
-def _decode_intact(cells: Iterable[Cell], kind: type[T]) -> dict[Cell, T]:
+def _decode_intact[T](cells: Iterable[Cell], kind: type[T]) -> dict[Cell, T]:
     decoded = {}
     for cell in cells:
         with suppress(NotApplied):  # A corrupt key is reported to the callers that need it.

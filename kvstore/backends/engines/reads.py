@@ -213,7 +213,7 @@ class PageScanner:
                 found = await scan_all(self._call.engine, *span, is_strong=self._is_strong, at=self._at, limit=limit)
             else:
                 found = await self._scan(*span, limit, with_values=True)
-        except (asyncio.CancelledError, OutcomeUnknown):  # The response may be too large to arrive in time.
+        except asyncio.CancelledError, OutcomeUnknown:  # The response may be too large to arrive in time.
             self._scan_keys_max = max(1, limit // FIRST_SCAN_KEYS)
             raise
         self._scan_keys_max = min(2 * self._scan_keys_max, SCAN_KEYS_MAX)

@@ -31,5 +31,5 @@ def _parse_ms(date: str) -> int | None:
     parsed = parsedate_tz(date)
     try:
         return None if parsed is None else mktime_tz(parsed) * 1000
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

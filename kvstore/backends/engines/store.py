@@ -248,7 +248,7 @@ class EngineStore(LocalStore):
             contended_keys = {key for key, edit, _ in operations if edit.writes and not is_blind(edit)}
             async with await self._lock_keys(call, contended_keys):
                 return await transaction.run()
-        except (errors.TooLarge, errors.Unsupported):  # The first call may have met other limits of the engine.
+        except errors.TooLarge, errors.Unsupported:  # The first call may have met other limits of the engine.
             if record is None or not record.has_caller_key or (found := await record.find(call)) is None:
                 raise
             return replayed_results(record, found)

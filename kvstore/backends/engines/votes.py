@@ -28,7 +28,7 @@ async def decision(call: EngineCall, key: bytes) -> VoteDecision | None:
     """Return the vote's decision. If the caller cannot delete an expired one, it lasts until its lease ends."""
     try:
         return await _read_or_expire(call, key)
-    except (NotAllowed, DiskFull):
+    except NotAllowed, DiskFull:
         found = await call.read_cell(key)
         return None if found is None else layout.decode(found, VoteDecision)
 

@@ -58,7 +58,7 @@ class FileCall(Struct, frozen=True):
             return await self.runner.write(checked, self.timeout_s)
 
 
-def _after(
+def _after[T](
     check: Callable[[ReadTransaction], None], work: Callable[[WriteTransaction], T], file: WriteTransaction
 ) -> T:
     check(file)

@@ -52,7 +52,7 @@ async def leaders(
         await call.read(call.timed(start_log))
     except ReadTimedOut:
         raise
-    except (ReadFailed, BadRequest):
+    except ReadFailed, BadRequest:
         pass  # A file that is read-only or full can still be followed without a log.
     position, seen, is_at_end = await call.read(partial(poll, None))
     call = replace(call, timeout_s=POLL_TIMEOUT_S)

@@ -157,7 +157,7 @@ class FileStore(LocalStore):
             level = self._consistency_level(options)
             encoded_key = validation.key(key.encode())
             record = self._file.read_direct(encoded_key, may_queue)
-        except (DirectReadDeclined, KvstoreError, UnicodeEncodeError):
+        except DirectReadDeclined, KvstoreError, UnicodeEncodeError:
             return UNSET
         now_ms = self._clock.wall_ms()
         if record is not None and record.is_expired(now_ms):

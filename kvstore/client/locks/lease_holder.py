@@ -20,7 +20,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.backends.store import WAIT_S_MAX, Store, StoreOpener
@@ -40,7 +40,6 @@ DISCARD_TIMEOUT_S = 1.0
 RETRY_S = 0.2
 """The pause between attempts to renew a newly acquired lock while the store is unavailable."""
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 log = logging.getLogger("kvstore.client")
 
@@ -73,7 +72,7 @@ class Acquisition:
         return caller.is_alive() if isinstance(caller, threading.Thread) else not caller.done()
 
 
-def coroutine_function(function: Function) -> Function:
+def coroutine_function[Function: Callable[..., Any]](function: Function) -> Function:
     """Mark a plain function that returns a coroutine, so that introspection and mocks treat it like `async def`."""
     if hasattr(inspect, "markcoroutinefunction"):
         inspect.markcoroutinefunction(function)

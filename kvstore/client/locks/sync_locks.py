@@ -83,7 +83,7 @@ class LeaseHolder:
         acquisition = Acquisition(threading.current_thread(), is_block)
         try:
             self._run(partial(self._holder._acquire, acquisition))
-        except (KvstoreError, RuntimeError):
+        except KvstoreError, RuntimeError:
             raise
         except BaseException:  # This thread was interrupted, by Ctrl-C for example.
             self._run(partial(self._holder._undo, acquisition), partial(self._holder._undo_soon, acquisition))

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.api.headers.sessions import SessionVersions
 from kvstore.backends.arguments import optional, to_idempotency_key, to_replica_count, to_seconds, to_text
 from kvstore.backends.store import CallOptions, StoreOpener
 from kvstore.errors import Exists, VersionMismatch
 from kvstore.values import Consistency, Count, Duration, Get, TxnStep
-
-Result = TypeVar("Result")
 
 
 class ClientBase:
@@ -46,7 +44,7 @@ class ClientBase:
         )
 
 
-def exists_as_version_mismatch(operation: TxnStep, result: Result) -> Result | VersionMismatch:
+def exists_as_version_mismatch[Result](operation: TxnStep, result: Result) -> Result | VersionMismatch:
     """Convert an Exists error to VersionMismatch if the operation had `if_match=None`. Return other results unchanged.
 
     A caller who passes the result of get() as `if_match` then has to catch only one error, whether or not the key

@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from kvstore.backends.namespace.store import NamespacedStore
 from kvstore.backends.store import Store
 from kvstore.errors import BadRequest
 from kvstore.values import Versioned, Written
-
-Result = TypeVar("Result")
 
 
 def namespace_of(store: Store) -> str:
     return store.namespace if isinstance(store, NamespacedStore) else ""
 
 
-def with_namespace(result: Result, store: Store) -> Result:
+def with_namespace[Result](result: Result, store: Store) -> Result:
     """Record the namespace in the result of a write. It is not a field, so comparisons and pickles do not change."""
     if isinstance(result, Written):
         result.__dict__["_namespace"] = namespace_of(store)

@@ -96,7 +96,7 @@ class _Lookups(Mapping[str, MirroredValue]):
             return default if default is not None or isinstance(type, TYPE_CLASSES) or is_type(type) else type
         try:
             return found._decoded[type]
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             pass
         return found.json(type_and_default(type)[0])
 

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic
+from typing import Any
 
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.client_loop import Result, Work
@@ -155,7 +155,7 @@ class BackgroundLoop:
         return closing
 
 
-class _Call(Generic[Result]):
+class _Call[Result]:
     """A coroutine that runs on the background loop while another thread waits for it."""
 
     def __init__(self, work: Work[Result]) -> None:

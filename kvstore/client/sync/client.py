@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from datetime import datetime
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, TypeVar, Unpack, cast, overload
 
 from msgspec import UNSET
 
@@ -67,7 +67,6 @@ from kvstore.values import (
     Written,
 )
 
-Params = ParamSpec("Params")
 Method = TypeVar("Method", bound=Callable[..., Any])
 ReadPage = Callable[[str | None], Coroutine[Any, Any, tuple[Sequence[Result], str | None]]]
 """Takes the cursor that the previous page returned, or None. Returns the items of a page and the next cursor."""
@@ -83,7 +82,7 @@ def _documented_by(async_method: Callable[..., Any]) -> Callable[[Method], Metho
     return decorate
 
 
-def _blocking(
+def _blocking[**Params, Result](
     method: Callable[Concatenate[Any, Params], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[SyncKeys, Params], Result]:
     """Return the synchronous form of a coroutine method."""
@@ -95,7 +94,7 @@ def _blocking(
     return call
 
 
-def _direct_first(
+def _direct_first[**Params](
     get: Callable[Concatenate[SyncKeys, Params], Value | None],
 ) -> Callable[Concatenate[Client, Params], Value | None]:
     """Wrap get() so that it first tries to read a local file on the caller's thread, without a coroutine."""

@@ -8,7 +8,7 @@ import weakref
 from collections import deque
 from collections.abc import Generator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
+from typing import Any, Self, cast
 
 from kvstore.backends.arguments import optional, to_seconds
 from kvstore.backends.events import Event
@@ -20,17 +20,8 @@ from kvstore.scheduling import timers
 from kvstore.scheduling.tasks import wait_until_ended
 from kvstore.values import Duration
 
-if TYPE_CHECKING:  # With these defaults, `Watch` without parameters is a complete type.
-    import typing_extensions
 
-    Change_co = typing_extensions.TypeVar("Change_co", bound=Event, covariant=True, default=Event)
-    Existing_co = typing_extensions.TypeVar("Existing_co", bound=Event, covariant=True, default=Event)
-else:
-    Change_co = TypeVar("Change_co", bound=Event, covariant=True)
-    Existing_co = TypeVar("Existing_co", bound=Event, covariant=True)
-
-
-class AsyncWatch(Generic[Change_co, Existing_co]):
+class AsyncWatch[Change_co: Event = Event, Existing_co: Event = Event]:
     """A stream of changes to one key or to the keys with a prefix, created by `AsyncClient.watch()`.
 
     Read its events with `async for`. It starts when it is awaited, entered with `async with`, or first read. It is safe
@@ -203,7 +194,7 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
         return event
 
 
-class Watch(Generic[Change_co, Existing_co]):
+class Watch[Change_co: Event = Event, Existing_co: Event = Event]:
     """A stream of changes to one key or to the keys with a prefix, created by `Client.watch()`.
 
     Read its events with a `for` loop. It has already started when `Client.watch()` returns. Close it with `close()`

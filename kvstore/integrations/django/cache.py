@@ -244,7 +244,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
                 return self._client.incr(stored_key, delta, if_match="*")
             except kvstore.VersionMismatch:
                 raise _key_not_found(key) from None
-            except (kvstore.NotANumber, kvstore.OutOfRange):
+            except kvstore.NotANumber, kvstore.OutOfRange:
                 pass  # The store cannot add to a float, a Decimal or a huge integer, but Python can.
         total = None
 
@@ -476,7 +476,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         return self._prefix + text_or_digest(full_key, KEY_BYTES_MAX - len(self._prefix))
 
 
-def _write_with_ttl(write: Callable[[float | None], T], ttl: float | None) -> T:
+def _write_with_ttl[T](write: Callable[[float | None], T], ttl: float | None) -> T:
     """Call `write` with the TTL. If the TTL is too short for an engine such as etcd, use the engine's shortest TTL."""
     try:
         return write(ttl)

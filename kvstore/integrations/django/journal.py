@@ -208,7 +208,7 @@ def _locked(path: str) -> Iterator[None]:
             try:
                 _set_lock(file.fileno(), is_locked=True)
                 break
-            except (BlockingIOError, PermissionError):
+            except BlockingIOError, PermissionError:
                 if monotonic() > deadline_s:
                     raise TimeoutError("another process holds its lock") from None
                 unpatched("time", "sleep")(LOCK_POLL_S)

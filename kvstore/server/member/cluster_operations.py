@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from kvstore.api.bodies.stats_report import StatsReport
 from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
@@ -36,7 +36,6 @@ STILL_FORMING = "the cluster is still starting: not all initial members have rep
 
 Unreachable = Literal["unreachable"]
 OnOutcome = Callable[[Any], None]
-T = TypeVar("T")
 
 
 class _NotServing:
@@ -212,6 +211,6 @@ class ClusterOperations:
         return await self._cluster.repair(partition, timeout_s)
 
 
-async def await_outcome(begin: Callable[[T, OnOutcome], None], request: T) -> Any:
+async def await_outcome[T](begin: Callable[[T, OnOutcome], None], request: T) -> Any:
     """Call a callback-based method of ClusterOperations, such as begin_read, and wait for its outcome."""
     return await await_callback(partial(begin, request))

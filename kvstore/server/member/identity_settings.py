@@ -75,5 +75,5 @@ async def _peer_addresses_over_http(scheme: str, seed: HostPort, tls: TlsProvide
             session.get(f"{scheme}://{seed}{CLUSTER}", ssl=trust, allow_redirects=False) as response,
         ):
             return [parse_address(member["peer"]) for member in (await response.json())["members"]]
-    except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError):
+    except aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError:
         return []

@@ -8,7 +8,6 @@ import socket
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
 
 import structlog
 
@@ -20,7 +19,6 @@ RETRY_S = 0.5
 """How often a starting node checks again whether its certificates are valid and its host names resolve."""
 REMIND_S = 30.0
 """How often a starting node logs again that it is waiting for valid certificates or for DNS records."""
-T = TypeVar("T")
 log = structlog.get_logger()
 
 
@@ -49,7 +47,7 @@ async def wait_for_prerequisites(config: NodeConfig) -> ListenAddresses:
     return ListenAddresses(http_addresses, await _retry(partial(_local_addresses, peer_flag, peer.host)))
 
 
-async def _retry(attempt: Callable[[], Awaitable[T]]) -> T:
+async def _retry[T](attempt: Callable[[], Awaitable[T]]) -> T:
     now_s = asyncio.get_running_loop().time
     logged = ""
     remind_at_s = 0.0

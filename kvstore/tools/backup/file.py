@@ -314,7 +314,7 @@ class Backup:
                 raise BackupError(f"The backup {self.path} was replaced while it was being read. Try again")
             if isinstance(frame, list) and frame:
                 keys = [entry.key for entry in frame]
-                if not all(map(lt, [last, *keys], keys)):
+                if not all(map(lt, [last, *keys], keys, strict=False)):
                     raise self._corrupt("the keys are out of order in the backup file")
                 last = keys[-1]
                 yield frame

@@ -70,7 +70,7 @@ def with_other_key(directory: Path, key: EncryptionKey | None) -> list[Path]:
         try:
             if backup.is_encrypted:
                 backup.check_key()
-        except (BackupError, OSError):
+        except BackupError, OSError:
             paths.append(backup.path)
     return paths
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -39,7 +38,6 @@ DELETE_TIMEOUT_S = 2.0
 """How long to retry the request that deletes a snapshot. A failure of that request is ignored."""
 CONCURRENT_PARTS = 4
 """The number of restore requests in flight. The replicas then have work while they wait for a disk commit."""
-T = TypeVar("T")
 
 
 class SnapshotDownload:
@@ -138,7 +136,7 @@ async def accept_partial(nodes: Nodes) -> bool:
     return (await _post(nodes, ACCEPT_PARTIAL, {}, dict[str, bool], BEGIN_TIMEOUT_S))["accepted"]
 
 
-async def _post(nodes: Nodes, path: str, body: object, kind: type[T], timeout_s: float, **headers: str) -> T:
+async def _post[T](nodes: Nodes, path: str, body: object, kind: type[T], timeout_s: float, **headers: str) -> T:
     def decode(response: NodeResponse) -> T:
         """Decode JSON, or the MessagePack in which nodes send the pages of a snapshot."""
         if response.headers.get("Content-Type") == PACKED_SNAPSHOT_TYPE:

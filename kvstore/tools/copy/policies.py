@@ -47,7 +47,7 @@ async def compare_policies(source: CopySource, target: CopySource, report: CopyR
         found[prefix] = wanted[prefix]
 
     def raises_limit(key: bytes) -> bool:
-        return any(map(gt, _limits(source_table.policy_of(key)), _limits(target_table.policy_of(key))))
+        return any(map(gt, _limits(source_table.policy_of(key)), _limits(target_table.policy_of(key)), strict=False))
 
     changes = [
         PolicyChange(key.decode(), wanted.get(key), found.get(key), raises_limit(key))

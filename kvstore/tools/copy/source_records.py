@@ -11,7 +11,6 @@ from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec import MsgspecError, Struct, json
 from msgspec.structs import replace
@@ -26,7 +25,6 @@ from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, REJECTIONS, StoreEndpo
 from kvstore.tools.copy.position import Position
 
 VERSION = 1
-T = TypeVar("T")
 
 
 class Refill(Struct, frozen=True):
@@ -155,7 +153,7 @@ def _decode_record(data: bytes) -> SourceRecord:
     return record
 
 
-def _decode(decode: Callable[[bytes], T], data: bytes, name: object) -> T:
+def _decode[T](decode: Callable[[bytes], T], data: bytes, name: object) -> T:
     try:
         return decode(data)
     except (MsgspecError, RecursionError) as error:

@@ -129,7 +129,7 @@ def is_free(host: str, port: int) -> bool:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             return False
     return True
 
@@ -236,7 +236,7 @@ class LocalCluster:
             async with asyncio.timeout(GRACE_S):
                 for node in running:
                     await node.wait_for_exit()
-        except (TimeoutError, asyncio.CancelledError):
+        except TimeoutError, asyncio.CancelledError:
             for node in running:
                 node.send_signal(signal.SIGKILL)
             for node in running:

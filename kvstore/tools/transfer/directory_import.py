@@ -118,7 +118,7 @@ async def _read_again(client: AsyncClient, key: str) -> StoredValue | None:
     """
     try:
         found = await client.get(key)
-    except (BadRequest, NotAllowed):
+    except BadRequest, NotAllowed:
         return None
     except ReadFailed as error:
         if error.code != "damaged":

@@ -7,17 +7,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain
 from tempfile import SpooledTemporaryFile
-from typing import Generic, TypeVar
 
 from kvstore.tools.errors import ToolFailed
 
 MEMORY_BYTES_MAX = 1 << 20
 """The size up to which the pages stay in memory. A small export needs no temporary file."""
 
-T = TypeVar("T")
 
-
-class Spool(Generic[T]):
+class Spool[T]:
     """A sequence of pages. Append all of them first, and then iterate over them any number of times."""
 
     def __init__(self) -> None:

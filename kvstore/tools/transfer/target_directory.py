@@ -313,7 +313,7 @@ def _file_equals(directory_fd: int, name: str, value: bytes) -> bool:
     """Return whether a file contains exactly `value`. Raises OSError if the name is not that of a regular file."""
     try:
         descriptor = os.open(name, _READ_FLAGS, dir_fd=directory_fd)
-    except (FileNotFoundError, PermissionError):  # An unreadable file can still be replaced.
+    except FileNotFoundError, PermissionError:  # An unreadable file can still be replaced.
         return False
     with open(descriptor, "rb") as file:
         file_stat = os.fstat(descriptor)

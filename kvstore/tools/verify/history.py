@@ -26,15 +26,13 @@ from contextlib import suppress
 from enum import StrEnum
 from functools import partialmethod
 from operator import attrgetter
-from typing import IO, Any, Final, NamedTuple, TypeVar
+from typing import IO, Any, Final, NamedTuple
 
 import msgspec
 import orjson
 from msgspec import UNSET, UnsetType
 
 Process = int | str
-Item = TypeVar("Item")
-Group = TypeVar("Group", bound=Hashable)
 
 INVOKE: Final = "invoke"
 
@@ -430,7 +428,9 @@ def version_number(version: Any) -> int | None:
     return version if isinstance(version, int) and not isinstance(version, bool) else None
 
 
-def group_by(items: Iterable[Item], group_of: Callable[[Item], Group]) -> dict[Group, list[Item]]:
+def group_by[Item, Group: Hashable](
+    items: Iterable[Item], group_of: Callable[[Item], Group]
+) -> dict[Group, list[Item]]:
     """Group items in their order. Unlike `itertools.groupby`, this does not require the items to be sorted."""
     groups = defaultdict(list)
     for item in items:

@@ -80,7 +80,7 @@ def is_well_formed(directory: Path) -> bool:
     try:
         with open_read_only(directory, is_strict=True) as connection:
             return connection.execute("PRAGMA integrity_check(1)").fetchall() == [("ok",)]
-    except (sqlite3.DatabaseError, UnicodeDecodeError, MemoryError):
+    except sqlite3.DatabaseError, UnicodeDecodeError, MemoryError:
         return False
 
 

@@ -200,7 +200,7 @@ class Inspection:
     def _check_journal(self) -> None:
         try:
             self._journalled, self._journalled_leaves = replay(read_slots(self._connection)[1])
-        except (ChecksumMismatch, TypeError):
+        except ChecksumMismatch, TypeError:
             self._add_mismatch(StoragePart.JOURNAL, "an entry of the journal of recent writes")
         self.rows += len(self._journalled)
 

@@ -71,7 +71,7 @@ class LeafSums:
             for sequence in sorted(changes):
                 if sequence > flushed_up_to:
                     self._changed.update(_unpack_leaf_changes(changes[sequence]))
-        except (ChecksumMismatch, struct.error):
+        except ChecksumMismatch, struct.error:
             self.are_corrupt = True
             self._chunks.clear()
             self._changed.clear()

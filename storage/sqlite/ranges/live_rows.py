@@ -42,7 +42,7 @@ def verified_rows(columns: Sequence[Any]) -> list[LiveRow]:
         values = found = list(map(BytesIO(bytes_of(columns[12])).read, sizes))
         _check_equal(keys, list(map(crc32, found)), value_checksums, "its value")
     texts = {content_type: content_type.decode("utf-8", "surrogatepass") for content_type in set(types)}
-    return list(map(LiveRow, keys, versions, values, map(texts.__getitem__, types), expiries, sizes))
+    return list(map(LiveRow, keys, versions, values, map(texts.__getitem__, types), expiries, sizes, strict=False))
 
 
 def _check_equal(keys: list[bytes], computed: list[int], stored: list[int], part: str) -> None:

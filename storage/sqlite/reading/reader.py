@@ -342,4 +342,4 @@ def successor(key: bytes) -> bytes:
 
 
 def _are_ascending(keys: Sequence[bytes]) -> bool:
-    return all(map(operator.lt, keys, keys[1:]))
+    return all(map(operator.lt, keys, keys[1:], strict=False))

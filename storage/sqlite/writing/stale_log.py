@@ -98,7 +98,7 @@ def _read_position(directory: DataDirectory, *, with_log: bool) -> _Position | N
         try:
             with read_only_connection(directory, with_log=with_log) as connection:
                 position = _query_position(connection)
-        except (ChecksumMismatch, TypeError, UnicodeDecodeError, MemoryError):
+        except ChecksumMismatch, TypeError, UnicodeDecodeError, MemoryError:
             return None
         except sqlite3.Error as error:
             if not is_malformed(error) and primary_code(error) != sqlite3.SQLITE_ERROR:  # A table may be missing.

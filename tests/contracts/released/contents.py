@@ -150,5 +150,5 @@ def _without_new_fields(found: Any, expected: Any) -> Any:
     if isinstance(found, dict) and isinstance(expected, dict):
         return {name: _without_new_fields(found.get(name), inner) for name, inner in expected.items()}
     if isinstance(found, list) and isinstance(expected, list) and len(found) == len(expected):
-        return list(map(_without_new_fields, found, expected))
+        return list(map(_without_new_fields, found, expected, strict=False))
     return found

@@ -74,7 +74,7 @@ def _parameters(value: Any) -> Parameters | None:
         return []  # Only newer Pythons know the signatures of these inherited methods.
     try:
         parameters = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     return [(each.name, each.kind.name, each.default is not each.empty) for each in parameters]
 

@@ -3,7 +3,7 @@
 import dataclasses
 import random
 from datetime import date
-from typing import Annotated, Any, Generic, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import Annotated, Any, NamedTuple, NotRequired, TypedDict
 
 import attrs
 import msgspec
@@ -12,8 +12,6 @@ import pytest
 from pydantic import BaseModel, Field, HttpUrl, PositiveInt, conbytes, conlist, constr, v1
 
 import kvstore
-
-T = TypeVar("T")
 
 
 class Plan(BaseModel):
@@ -43,14 +41,14 @@ class OldModel(v1.BaseModel):
 
 
 @dataclasses.dataclass
-class Box(Generic[T]):
+class Box[T]:
     item: T
 
 
 @dataclasses.dataclass
 class Tree:
     size: PositiveInt
-    children: list["Tree"] = dataclasses.field(default_factory=list)
+    children: list[Tree] = dataclasses.field(default_factory=list)
 
 
 LEAVES = [  # Each has a type, a function that makes a value of a positive number, and JSON that the type rejects.

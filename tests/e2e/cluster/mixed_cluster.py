@@ -85,7 +85,7 @@ def _compiled_release(release: str) -> Path:
     git = ["git", "-C", str(ROOT)]
     try:
         subprocess.run([*git, "cat-file", "-e", f"{release}^{{commit}}"], check=True)
-    except (FileNotFoundError, subprocess.CalledProcessError):
+    except FileNotFoundError, subprocess.CalledProcessError:
         cannot_run(f"this clone does not have commit {release} (run `git fetch --unshallow`)")
     source = Path(tempfile.mkdtemp(prefix="kvstore-release-"))
     atexit.register(shutil.rmtree, source)

@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from threading import Barrier
-from typing import TypeVar
 
 import pytest
 
@@ -18,7 +17,6 @@ from tests.support.tiers import quick_first
 
 CLIENTS = 24
 MIXED_S = 3.0
-T = TypeVar("T")
 
 
 @pytest.fixture(scope="module")
@@ -28,7 +26,7 @@ def cluster3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarnes
         yield cluster
 
 
-def run_concurrently(cluster: ClusterHarness, count: int, work: Callable[[int, Client], T]) -> list[T]:
+def run_concurrently[T](cluster: ClusterHarness, count: int, work: Callable[[int, Client], T]) -> list[T]:
     """Run `work` on `count` clients at the same time, spread over the nodes, and return the results."""
     start = Barrier(count)
 

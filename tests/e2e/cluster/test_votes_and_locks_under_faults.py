@@ -36,7 +36,7 @@ async def propose(session: aiohttp.ClientSession, cluster: ProxiedCluster, node:
     try:
         async with session.post(cluster.url(node, f"/v1/votes/{vote}?timeout=2s"), json=proposal) as response:
             result = await response.json(content_type=None)
-    except (aiohttp.ClientError, TimeoutError):
+    except aiohttp.ClientError, TimeoutError:
         return None
     if response.status in (200, 201):
         assert result["value"] == {"of": result["winner"]}
@@ -132,7 +132,7 @@ async def test_lock_never_has_two_holders_during_partitions_and_crashes(cluster:
                 try:
                     async with session.post(url, json=lock_request) as response:
                         grant = await response.json(content_type=None)
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     continue
                 if response.status != 201:
                     assert response.status in (409, 503, 504), grant
@@ -154,7 +154,7 @@ async def test_lock_never_has_two_holders_during_partitions_and_crashes(cluster:
                         cluster.url(rng.choice(cluster.names), f"/v1/locks/{lock}"), headers=token
                     ):
                         pass
-                except (aiohttp.ClientError, TimeoutError):
+                except aiohttp.ClientError, TimeoutError:
                     continue
 
         enough_faults = asyncio.Event()

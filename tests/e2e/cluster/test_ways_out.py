@@ -132,7 +132,7 @@ def contents(cluster: ClusterHarness, name: str) -> dict[str, str] | None:
         with kvstore.connect(cluster.url(name), token=TOKEN, timeout=2) as db:
             db.put("probe", name)
             return {entry.key: entry.text for entry in db.list("", values=True) if entry.key != "probe"}
-    except (kvstore.Unavailable, kvstore.OutcomeUnknown):
+    except kvstore.Unavailable, kvstore.OutcomeUnknown:
         return None
 
 

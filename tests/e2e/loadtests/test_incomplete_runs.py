@@ -40,7 +40,7 @@ def test_run_that_loses_workers_is_inconclusive(
     found = json.loads(out)["troubles"]
     assert process.returncode == 1
     assert len(found) == len(problems)
-    assert all(map(str.startswith, found, problems)), found
+    assert all(map(str.startswith, found, problems, strict=False)), found
     assert "Verdict: Inconclusive" in (tmp_path / "report.html").read_text()
 
 

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterable
-from typing import TypeVar
 
 from kvstore.cluster.coordination.driver import OnOutcome, ProtocolContext
 from kvstore.cluster.model.locks.state import LockState, encode, lock_key
 from kvstore.cluster.model.requests import NodeOverloaded, WriteOk, WriteOutcome
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome
 from tests.support.in_process_cluster import MANY_KEYS, Cluster
-
-Result = TypeVar("Result")
 
 
 def keys_with_same_replicas(cluster: Cluster, count: int, primary: int = 0) -> list[bytes]:
@@ -35,7 +32,7 @@ def assert_written(outcomes: Iterable[WriteOutcome]) -> list[int]:
     return [outcome.version for outcome in outcomes if isinstance(outcome, WriteOk)]
 
 
-async def timed(awaitable: Awaitable[Result]) -> tuple[float, Result]:
+async def timed[Result](awaitable: Awaitable[Result]) -> tuple[float, Result]:
     """Return the virtual time that the awaitable takes, and its result."""
     began_s = asyncio.get_running_loop().time()
     result = await awaitable

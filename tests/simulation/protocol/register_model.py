@@ -529,7 +529,7 @@ class RegisterModel:
         gc_steps = self._raise_watermark(self.random.randrange(REPLICAS), self.options.loss / 2)
         self.events.append(("gc", gc_steps, self.random.choice((0.0, 0.5, 0.9, 1.0))))
 
-    def _raise_watermark(self, node: int, loss: float, watermark: int = NONE) -> Generator[None, None, None]:
+    def _raise_watermark(self, node: int, loss: float, watermark: int = NONE) -> Generator[None]:
         """Raise the GC watermark to a moment near the present, sending one message to one replica at a time.
 
         A lost message before the purge step ends the attempt, and so does a crash of the node.
@@ -573,7 +573,7 @@ class RegisterModel:
             member.barriers.commit(0, watermark)
         return True
 
-    def _purge(self, replica: ModelReplica, watermark: int) -> Generator[None, None, None]:
+    def _purge(self, replica: ModelReplica, watermark: int) -> Generator[None]:
         """Purge as PartitionOperations.purge does: raise the watermark, then delete the row unless it has changed."""
         if self.rules.commits_barrier and not replica.barriers.may_purge(0, watermark):
             return

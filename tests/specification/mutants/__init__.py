@@ -59,7 +59,7 @@ class Mutant(NamedTuple):
         """Return the first line of the outermost function whose body contains the whole change, if there is one."""
         try:
             source, _ = (ROOT / self.file).read_text("utf-8"), self.mutated_source()
-        except (OSError, LookupError, SyntaxError, NameError):
+        except OSError, LookupError, SyntaxError, NameError:
             return None
         first = source.count("\n", 0, source.index(self.old)) + 1
         last = first + self.old.rstrip().count("\n")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -27,7 +27,6 @@ _CONTROL_BYTES = bytes(set(range(32)) - set(b"\b\t\n\f\r"))
 SHORT_VALUE_BYTES = 1_024
 """A text value up to this size is always sent as text, because base64 could save little."""
 
-OperationT = TypeVar("OperationT", bound=BatchOperation)
 _ValueSetter = Callable[[BatchOperation, bytes], None]
 
 # The hook turns an instance of a subclass of str, which a caller may pass as a key, into a plain string.
@@ -46,7 +45,9 @@ def transaction_of(compare: Sequence[Compare], steps: Sequence[TxnStep], options
     return Request("POST", paths.TXN, query_of(options), headers, body, only_reads, routing_key=lowest_key)
 
 
-def operation_json(json_type: type[OperationT], step: Any, set_value: _ValueSetter) -> OperationT:
+def operation_json[OperationT: BatchOperation](
+    json_type: type[OperationT], step: Any, set_value: _ValueSetter
+) -> OperationT:
     """Convert an operation of the Python API to its JSON form."""
     if type(step) is Put and step == Put(step.key, step.value):  # The puts of a bulk load have no options.
         operation = json_type("put", step.key)

@@ -118,7 +118,7 @@ def written_of(response: NodeResponse) -> Written:
     return Written(body.key, body.version, body.consistency, body.acks, body.replicas, receipt_of(response.headers))
 
 
-def decode_response(response: NodeResponse, decoder: ResponseDecoder[Result], *, is_read: bool) -> Result:
+def decode_response[Result](response: NodeResponse, decoder: ResponseDecoder[Result], *, is_read: bool) -> Result:
     """Decode a successful response with `decoder`.
 
     A response that is not in the API's format may come from a proxy or from another program at this address, so it is

@@ -72,5 +72,5 @@ def _oldest_change_s(overview: bytes | None) -> float | None:
     try:
         convergence = orjson.loads(overview or b"")["convergence"]
         return float(convergence.get("outbox_oldest_s", convergence.get("undelivered_oldest_s")))
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         return None

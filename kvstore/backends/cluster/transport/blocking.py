@@ -153,7 +153,7 @@ class BlockingExchange:
         parser = self._parser
         try:
             parser.feed(data) if data else parser.feed_eof(connection.may_be_cut_off)
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             self._outcome = lost_response_error(self.call.method, NOT_HTTP)
             self.abandon()
             return

@@ -7,7 +7,7 @@ not ended, but others start beside it.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kvstore.backends.cluster.transport.connection_errors import connect_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
@@ -28,10 +28,7 @@ class Closable(Protocol):
     def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=Closable)
-
-
-class Connecting(Generic[C]):
+class Connecting[C: Closable]:
     """The attempts to open one connection."""
 
     def __init__(self, endpoint: str, addresses: KnownAddresses, open_at: Callable[[Any], Awaitable[C]]) -> None:

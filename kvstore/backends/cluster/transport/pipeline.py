@@ -158,7 +158,7 @@ class Pipeline(SmallClient[PipelineConnection]):
         """Open a connection for these calls. The sweep ends the attempt once none of them waits for it."""
         try:
             self._write(await self._open(endpoint, math.inf), exchanges)
-        except (NoNodeReachable, RuntimeError, ValueError):
+        except NoNodeReachable, RuntimeError, ValueError:
             resolve_all(exchanges, Pending.NOT_SENT)
 
     async def _open(self, endpoint: str, timeout_s: float) -> PipelineConnection:
@@ -191,7 +191,7 @@ class Pipeline(SmallClient[PipelineConnection]):
             resolve_all([each for each in exchanges if not self._may_carry(connection, each.call)], Pending.NOT_SENT)
         try:
             credentials = self._credentials.headers()
-        except (KvstoreError, OSError, ValueError):  # Connections.send() will raise the error to the caller.
+        except KvstoreError, OSError, ValueError:  # Connections.send() will raise the error to the caller.
             credentials = {}
             resolve_all(exchanges, Pending.NOT_SENT)
         if exchanges := [exchange for exchange in exchanges if not exchange.result.done()]:

@@ -239,7 +239,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
             parser.feed(data)
             if len(exchanges) > 1 and parser.status == 200:
                 self._resolve_lines()
-        except (ValueError, IndexError, msgspec.DecodeError):
+        except ValueError, IndexError, msgspec.DecodeError:
             self.close(NOT_HTTP)
             return
         if parser.is_complete:

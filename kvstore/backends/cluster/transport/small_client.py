@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.paths import LIVE
@@ -60,10 +60,7 @@ class Connection(Closable, Protocol):
     def is_usable(self) -> bool: ...
 
 
-ConnectionType = TypeVar("ConnectionType", bound=Connection)
-
-
-class SmallClient(ABC, Generic[ConnectionType]):
+class SmallClient[ConnectionType: Connection](ABC):
     """Pools one client's connections, and sends calls over them."""
 
     def __init__(

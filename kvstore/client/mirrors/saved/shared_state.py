@@ -55,7 +55,7 @@ class SharedState:
                     saved.append(descriptor, changes, stamp)
                     if saved.log.needs_compaction:
                         saved.log.rewrite(descriptor, in_place=True)
-            except (BlockingIOError, PermissionError):
+            except BlockingIOError, PermissionError:
                 return False
             finally:
                 fcntl.lockf(descriptor, fcntl.LOCK_UN)

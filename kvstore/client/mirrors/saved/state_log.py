@@ -186,7 +186,7 @@ def _decode(data: bytes, generation: int) -> list[tuple[_Record, int]]:
             break
         try:
             records.append((msgspec.msgpack.decode(body, type=_Record), _FRAME.size + length))
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             break
     return records
 

@@ -12,7 +12,7 @@ Page = tuple[list[tuple[bytes, T]], bytes | None]
 """One page of a listing: sorted (name, item) pairs, and the name after which the next page begins, if there is one."""
 
 
-async def fetch_permitted_page(
+async def fetch_permitted_page[T](
     spans: Sequence[NameRange], after: bytes, limit: int, fetch: Callable[[bytes, int], Awaitable[Page[T]]]
 ) -> Page[T]:
     """Return up to `limit` items that sort after `after` and lie in the permitted key ranges `spans`.

@@ -10,7 +10,7 @@ Anything unusual is left to aiohttp: other routes, data that is not exactly one 
 from __future__ import annotations
 
 import re
-from typing import Any, TypeVar
+from typing import Any
 
 from aiohttp import hdrs, web
 from msgspec import Struct
@@ -23,9 +23,6 @@ from kvstore.server.http.connections.framing import BLANK_LINE
 from kvstore.server.http.parsing.conditions import KV_FENCE
 from kvstore.server.http.request_types import FastRequest, Headers
 from kvstore.server.tracing import request_trace
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
 
 ENTRIES_MAX = 512
 """The most entries in each table of the header cache. A full table is cleared."""
@@ -164,7 +161,7 @@ class HeaderCache:
         return CachedHeaders(CIMultiDictProxy(headers), int(length), parse_cache)
 
 
-def _insert(table: dict[Key, Value], key: Key, value: Value) -> None:
+def _insert[Key, Value](table: dict[Key, Value], key: Key, value: Value) -> None:
     if len(table) >= ENTRIES_MAX:
         table.clear()
     table[key] = value

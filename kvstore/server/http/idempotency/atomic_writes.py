@@ -63,7 +63,7 @@ async def read_if_likely_retry(context: RequestContext, edits: Edits) -> TxnKeyR
         return None
     try:
         return await read(context, min(key for key, _ in edits))
-    except (NoRecord, RecordUnreadable):
+    except NoRecord, RecordUnreadable:
         return None
 
 

@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.server.http.parsing.json_outline import UNCHECKED_BYTES_MAX, outline_of
 from kvstore.server.http.responses.problems import Problem
-
-T = TypeVar("T")
 
 _NOT_UTF8 = "the body is not UTF-8"
 _TOO_DEEP = "the body is nested too deeply"
@@ -29,7 +27,7 @@ def documented(description: str | None = None, **schema: Any) -> msgspec.Meta:
     return msgspec.Meta(description=description, extra_json_schema=schema or None)
 
 
-def decode_json(body: bytes | msgspec.Raw, target_type: type[T]) -> T:
+def decode_json[T](body: bytes | msgspec.Raw, target_type: type[T]) -> T:
     """Decode a JSON body as `target_type`, usually a struct that forbids unknown fields.
 
     Raises Problem if that fails.
@@ -59,7 +57,7 @@ def reject_duplicate_fields(body: bytes) -> None:
         raise _bad_json(_TOO_DEEP) from None
 
 
-def decode_strictly(body: bytes, target_type: type[T], *, is_fully_typed: bool = False) -> T:
+def decode_strictly[T](body: bytes, target_type: type[T], *, is_fully_typed: bool = False) -> T:
     """Decode a JSON body, and reject it if a field occurs twice. Raises Problem if it is invalid or too large.
 
     `is_fully_typed` says that no field takes arbitrary JSON. A body then needs no second parse if it equals the
@@ -81,7 +79,7 @@ def _explain_malformed(body: bytes, parser_message: str) -> str:
         json.loads(body.decode(), parse_int=_skip_number, parse_float=_skip_number)
     except UnicodeDecodeError:
         return _NOT_UTF8
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return parser_message
     return "a string contains half of a surrogate pair (\\ud800 to \\udfff alone), which is not a character"
 

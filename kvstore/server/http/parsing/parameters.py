@@ -13,7 +13,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -29,8 +29,6 @@ from kvstore.cluster.model.usage import DEPTH_MAX
 from kvstore.errors import BadRequest
 from kvstore.server.http.parsing.key_path import percent_decode
 from kvstore.storage.ballot import parse_version
-
-T = TypeVar("T")
 
 # -- Durations ---------------------------------------------------------------------------------------------------------
 
@@ -330,7 +328,7 @@ def _printable_name(name: str) -> str:
     return name if 0 < len(name) <= 64 and name.isprintable() and name.isascii() else "?"
 
 
-def parse_field(name: str, parse: Callable[[str], T], text: str, advice: str = "") -> T:
+def parse_field[T](name: str, parse: Callable[[str], T], text: str, advice: str = "") -> T:
     """Return `parse(text)`, and convert its ValueError to a BadRequest for the parameter, header or field `name`."""
     try:
         return parse(text)
@@ -357,7 +355,7 @@ def parse_ttl(text: str, *, may_be_never: bool = False) -> int:
     return 0 if may_be_never and text == NEVER else validation.ttl_ms(duration_ms("ttl", text))
 
 
-def _matching(pattern: str, complaint: str, convert: Callable[[str], T], name: str, text: str) -> T:
+def _matching[T](pattern: str, complaint: str, convert: Callable[[str], T], name: str, text: str) -> T:
     """Convert the text of the parameter `name` if it matches the pattern, and raise BadRequest otherwise."""
     if not re.fullmatch(pattern, text):
         raise invalid_parameter(name, f"{text!a:.40} {complaint}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from kvstore.errors import KvstoreError
 from kvstore.server.http.access.authorization import ProtectedRoute
@@ -19,7 +19,7 @@ HeaderCheck = Callable[[Headers], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Route(ProtectedRoute, Generic[Context]):
+class Route[Context](ProtectedRoute):
     """The handler for one HTTP method of one path, and the checks that a request must pass before the handler runs."""
 
     serve: Serve[Context]

@@ -6,7 +6,7 @@ import asyncio
 import base64
 import posixpath
 import re
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -20,8 +20,6 @@ BODY_BYTES_MAX = 512 << 10
 BODY_TIMEOUT_S = 30.0
 _UNIT_NS = {"ns": 1, "us": 10**3, "µs": 10**3, "ms": 10**6, "s": 10**9, "m": 60 * 10**9, "h": 3600 * 10**9}
 _DURATION_PART = re.compile(r"([0-9]{1,19}(?:\.[0-9]{0,19})?|\.[0-9]{1,19})(ns|us|µs|ms|s|m|h)")
-
-Decoded = TypeVar("Decoded")
 
 
 def request_path(request: web.Request) -> str:
@@ -95,7 +93,7 @@ async def read_body(request: web.Request) -> bytes:
     raise GatewayError(413, f"Request body({size} bytes) too large, max size: {BODY_BYTES_MAX} bytes.")
 
 
-def decode_json(body: bytes, type: type[Decoded]) -> Decoded:
+def decode_json[Decoded](body: bytes, type: type[Decoded]) -> Decoded:
     """Decode JSON as Go does: field names are not case-sensitive, and a null field counts as absent."""
     try:
         return msgspec.convert(_normalize_fields(msgspec.json.decode(body)), type)

@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from aiohttp import web
@@ -23,8 +23,6 @@ from kvstore.tools.consul.store.quorum import Quorum
 from kvstore.tools.consul.store.write_queue import is_outage
 from kvstore.tools.web_application import long_wait
 from kvstore.values import Consistency
-
-T = TypeVar("T")
 
 WAIT_S_DEFAULT = 300.0
 WAIT_S_MAX = 600.0
@@ -150,7 +148,7 @@ class Queries:
 
 
 @contextmanager
-def _running(work: Awaitable[T]) -> Iterator[asyncio.Future[T]]:
+def _running[T](work: Awaitable[T]) -> Iterator[asyncio.Future[T]]:
     """Run the work as a task, and cancel it at the end of the block."""
     task = start_task(work)
     try:
@@ -163,7 +161,7 @@ async def _read_weak(query: Query) -> Result:
     return replace(await query.read("weak"), is_stale=True)
 
 
-def start_task(work: Awaitable[T]) -> asyncio.Future[T]:
+def start_task[T](work: Awaitable[T]) -> asyncio.Future[T]:
     """Start a task whose error asyncio does not log if the callers have left."""
     task = asyncio.ensure_future(work)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -246,7 +246,7 @@ async def increment(client: AsyncClient, key: str) -> None:
         try:
             await client.compare_and_set(key, found, str(number))
             return
-        except (VersionMismatch, Exists):
+        except VersionMismatch, Exists:
             if attempts_left == 1:
                 raise
 

@@ -21,7 +21,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from kvstore.api.parsers.addresses import without_user
 from kvstore.backends.cluster.nodes import Nodes
@@ -77,7 +77,7 @@ class RunJournal:
 
 
 @dataclass(frozen=True, slots=True)
-class Completion(Generic[T]):
+class Completion[T]:
     """The outcome of a recorded operation, with the client's return value or error."""
 
     outcome: Outcome

@@ -76,7 +76,7 @@ async def test_all_kinds_of_small_changes_share_one_message(writer: Writer) -> N
         (AtomicOperation(AddAction()), OperationResult),
         (READ_BACK, ReadBackResult),
     ]
-    outcomes = await asyncio.gather(*map(writer.submit, writer.keys, [change for change, _ in expected]))
+    outcomes = await asyncio.gather(*map(writer.submit, writer.keys, [change for change, _ in expected], strict=False))
     assert list(map(type, outcomes)) == [kind for _, kind in expected]
     assert writer.messages == [ForwardBatches]
 
@@ -123,7 +123,7 @@ async def test_overdue_write_does_not_move_the_others_to_another_node(writer: Wr
 async def test_only_retry_safe_writes_move_on_when_the_message_is_lost(writer: Writer) -> None:
     writer.cluster.network.add_rule(Delivery.LOST, ForwardBatches)
     changes = [writer.with_request_id(PUT), PUT, READ_BACK, AtomicOperation(AddAction())]
-    outcomes = await asyncio.gather(*map(writer.submit, writer.keys, changes))
+    outcomes = await asyncio.gather(*map(writer.submit, writer.keys, changes, strict=False))
     assert list(map(type, outcomes)) == [WriteOk, Unknown, ReadBackResult, Unknown]
     assert writer.cluster.values_on_disk(writer.keys[1]) == [None, None, None]
 

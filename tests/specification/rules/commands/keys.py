@@ -118,7 +118,9 @@ class KeyCommandRules(CommandClient):
             del document["operations"][0]["fence"]
             steps = [each if each.kind == "compare" else replace(each, fence=each.fence or fence) for each in steps]
         text = json.dumps(document if document["compare"] or self.dice.chance(0.5) else document["operations"]).encode()
-        expected = self.predict(lambda: {"results": [*map(_printed, changes, self.model.transact(steps))]})
+        expected = self.predict(
+            lambda: {"results": [*map(_printed, changes, self.model.transact(steps), strict=False)]}
+        )
         if isinstance(expected, Refused):  # In a transaction, a touch of a missing key is a failed condition.
             expected = Refused(*(error.replace("NotFound", "ConditionFailed") for error in expected.args))
         if self.dice.chance(0.5):

@@ -158,7 +158,9 @@ class KeyRequestRules(HttpClient):
 
     def _check_transaction(self, steps: list[Operation]) -> None:
         changes = [each for each in steps if each.kind != "compare"]
-        expected = self.predict(lambda: {"results": [*map(self._result_fields, changes, self.model.transact(steps))]})
+        expected = self.predict(
+            lambda: {"results": [*map(self._result_fields, changes, self.model.transact(steps), strict=False)]}
+        )
         request = json_request("POST", "/v1/txn", documents.transaction_json(self.dice, steps))
         problem = self.check_write(expected, request).json
         if isinstance(expected, Refused) and "key" in expected.attributes:

@@ -7,7 +7,7 @@ docs/guides/change-a-cluster.md.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from msgspec import UNSET, Struct, UnsetType
 
@@ -26,8 +26,6 @@ BODY_BYTES_MAX = 4_096
 """The size limit of the body of a membership request. A node name and an address fit, even if every character is
 escaped.
 """
-
-T = TypeVar("T")
 
 
 MemberName = Annotated[str, documented("The name of the member.", use="node name")]
@@ -223,7 +221,7 @@ async def recover(context: RequestContext) -> Response:
     return await _respond(work, is_read=not body.accept_data_loss)
 
 
-async def _read_body(context: RequestContext, body_type: type[T]) -> T:
+async def _read_body[T](context: RequestContext, body_type: type[T]) -> T:
     def parse(body: bytes) -> T:
         if body:
             require_json(context.request.headers)
@@ -233,7 +231,7 @@ async def _read_body(context: RequestContext, body_type: type[T]) -> T:
     return await context.read_json(BODY_BYTES_MAX, parse)
 
 
-def _parse_field(field: str, text: str, parse: Callable[[str], T]) -> T:
+def _parse_field[T](field: str, text: str, parse: Callable[[str], T]) -> T:
     try:
         return parse(text)
     except ValueError as error:

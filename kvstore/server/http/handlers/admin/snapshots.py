@@ -177,7 +177,7 @@ async def accept_partial(context: RequestContext) -> Response:
     context.exclude_from_latency()
     try:
         return json_response({"accepted": await context.service.cluster.for_snapshots().restorer.accept_partial()})
-    except (TooFewReplicas, NotChanged):
+    except TooFewReplicas, NotChanged:
         raise Problem(
             "quorum-unavailable", "Quorum unavailable: too few members are up and healthy. Nothing was changed."
         ) from None

@@ -107,7 +107,7 @@ class LeaseHandlers:
                 if not client.is_connected:
                     raise ConnectionResetError("the client disconnected")
                 context.reauthenticate()
-            except (ConnectionResetError, Problem):  # the client will never get the token, so release the lock now
+            except ConnectionResetError, Problem:  # the client will never get the token, so release the lock now
                 if isinstance(outcome, outcomes.LockGranted):
                     await context.service.locks.release(context.name, lock_request.token, context.params.timeout_s)
                 raise

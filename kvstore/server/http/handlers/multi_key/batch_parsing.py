@@ -89,7 +89,7 @@ def _parse_fast(body: bytes) -> Sequence[ReceivedOperation] | None:
         return None
     try:
         batch = _decode_batch(body)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return None
     encoded = _encode(batch)  # The Python client sends exactly this encoding.
     return batch.operations if encoded == body or encoded.count(b'"') == body.count(b'"') else None

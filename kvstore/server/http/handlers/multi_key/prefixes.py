@@ -128,7 +128,7 @@ class _PrefixScan:
         self.after: bytes | None = context.params.after.encode()
         self._page_keys = LIST_LIMIT_MAX
 
-    async def pages(self) -> AsyncGenerator[dict[bytes, int], None]:
+    async def pages(self) -> AsyncGenerator[dict[bytes, int]]:
         """Yield the keys page by page, each with the size of its value."""
         context = self._context
         params = context.params

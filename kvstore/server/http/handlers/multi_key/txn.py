@@ -108,7 +108,7 @@ async def _parse_request(context: RequestContext, value_bytes_max: int) -> tuple
             names.append(getattr(element, "op", field))
     validation.transaction(edits)
     check_sent(bytes_sent(edit for _, edit in edits))
-    context.audit_entries = map(_audit_entry, names, locations)
+    context.audit_entries = map(_audit_entry, names, locations, strict=False)
     if (access := context.service.access) is not None:
         for name, (key, edit) in zip(names, edits, strict=True):
             access.require_all(context.caller, _PERMISSIONS[name], key, edit.fence)

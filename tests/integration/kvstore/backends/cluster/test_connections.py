@@ -62,7 +62,7 @@ class RawNode:
                 if response is None:
                     break
                 writer.write(response)
-        except (asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError):
+        except asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError:
             pass  # The client disconnected, or the test has ended.
         finally:
             writer.close()

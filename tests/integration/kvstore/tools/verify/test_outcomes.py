@@ -88,7 +88,7 @@ async def scripted_worker(
                     if name.lower() == b"content-length":
                         await reader.readexactly(int(value))
                 await respond(writer)
-        except (OSError, EOFError, asyncio.IncompleteReadError):
+        except OSError, EOFError, asyncio.IncompleteReadError:
             pass
         finally:
             writer.close()
