@@ -55,6 +55,8 @@ def untried_quorums() -> list[tuple[str, str]]:
     for call in CALLS:
         names = {"HTTP": call.route, "command": f"kvstore {call.method}"}
         tried.add((names.get(call.interface, f"{call.interface}.{call.method}"), call.parameter))
+    # A load test makes no single call. tests/e2e/loadtests/test_workloads.py finds its `r` and `w` in a proxy's log.
+    tried |= {("kvstore loadtest", "r"), ("kvstore loadtest", "w")}
     # The `r` and `w` of a policy are settings, which rules/consistency_policies.py tries.
     return sorted(each for each in taken - tried if each[1] in ("r", "w") and "policy" not in each[0].lower())
 
