@@ -110,6 +110,8 @@ def check_arguments(arguments: Sequence[str], run: Collection[Need]) -> None:
     for name in names:
         if name in REFUSED:
             raise ValueError(f"Not supported: {name} cannot follow --. {REFUSED[name]}")
+        if name not in NEEDS and Need.BUILT_IN in run:  # Locust would notice only after the keys were loaded.
+            raise ValueError(f"Unknown option: Locust has no {name}. Check the spelling, and write the name in full.")
         for need in NEEDS.get(name, ()):
             if need not in run:
                 raise ValueError(f"Not supported: {name} after -- needs {need.value}.")
@@ -129,9 +131,9 @@ def unused_settings(environment: Iterable[str]) -> list[str]:
 
 
 def _option_names(arguments: Sequence[str]) -> Iterator[str]:
-    """Yield the name of each option, also from the forms `--users=5` and `-u5`."""
+    """Yield the name of each option, also from the forms `--users=5` and `-u5`. A negative number is a value."""
     for argument in arguments:
         if argument.startswith("--"):
             yield argument.partition("=")[0]
-        elif argument.startswith("-"):
+        elif argument.startswith("-") and argument[1:2].isalpha():
             yield argument[:2]

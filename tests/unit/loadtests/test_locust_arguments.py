@@ -36,6 +36,8 @@ def test_every_option_of_locust_and_of_the_scenario_has_one_rule() -> None:
         ("--tags checkout", "needs a scenario"),
         ("--autostart", "needs --web"),
         ("--locks 2 HotKeyUser", "needs LockUser"),
+        ("--spawn 5", "Locust has no --spawn"),
+        ("--no-judge -x", "Locust has no -x"),
     ],
 )
 def test_option_that_would_not_be_obeyed_is_refused(arguments: str, words: str) -> None:
@@ -48,6 +50,11 @@ def test_option_is_refused_only_where_it_has_no_effect() -> None:
     check_arguments(arguments, PLAIN_RUN)
     with pytest.raises(ValueError, match="--client-share after -- needs a kvstore cluster"):
         check_arguments(arguments, PLAIN_RUN - {Need.CLUSTER})
+
+
+def test_options_of_a_scenario_and_negative_numbers_are_left_to_locust() -> None:
+    check_arguments(["--shop", "tea"], PLAIN_RUN - {Need.BUILT_IN, Need.DEFAULT_MIX} | {Need.SCENARIO})
+    check_arguments(["--counters", "-1"], PLAIN_RUN)
 
 
 def test_spawn_rate_limits_each_rise_but_no_fall() -> None:
