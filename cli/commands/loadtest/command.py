@@ -11,11 +11,12 @@ import click
 from click.core import ParameterSource
 
 from kvstore.api.parsers.addresses import parse_address
+from kvstore.api.parsers.durations import parse_seconds
 from kvstore.cli.commands.loadtest.workload_options import FLAGS, take_workload, workload_options
 from kvstore.cli.common import options as common
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, NewPath, ParsedType, connection_options, output_option
+from kvstore.cli.common.options import NewPath, ParsedType, connection_options, output_option
 from kvstore.loadtest.profiles import CAPACITY, LEVELS, PROFILES
 from kvstore.loadtest.scenario import Scenario, read_scenario
 
@@ -28,6 +29,15 @@ def _read_scenario(text: str) -> Scenario:
     return read_scenario(Path(text))
 
 
+def _parse_positive_duration(text: str) -> float:
+    if not (seconds := parse_seconds(text)):
+        raise ValueError(f"{text!r} is out of range; it must be more than zero")
+    return seconds
+
+
+POSITIVE_DURATION = ParsedType("duration", _parse_positive_duration)
+
+
 @click.command("loadtest")
 @option(
     "--profile",
@@ -35,7 +45,7 @@ def _read_scenario(text: str) -> Scenario:
     help="The shape of the load, or `levels` to compare the consistency levels. "
     "[default: steps, soak with --rate, constant with --web]",
 )
-@option("--time", "seconds", type=DURATION, default="2m", help="The duration of the load.")
+@option("--time", "seconds", type=POSITIVE_DURATION, default="2m", help="The duration of the load.")
 @option(
     "--users", type=click.IntRange(1), help="The number of simulated users at the peak. [default: 60, 10 for levels]"
 )
@@ -44,7 +54,9 @@ def _read_scenario(text: str) -> Scenario:
     type=click.IntRange(1, 1_000_000),
     help="Send this many requests a second at the peak, whether or not earlier ones have been answered.",
 )
-@option("--p99", type=DURATION, help="With --profile capacity, the limit for the 99th percentile, such as 20ms.")
+@option(
+    "--p99", type=POSITIVE_DURATION, help="With --profile capacity, the limit for the 99th percentile, such as 20ms."
+)
 @workload_options
 @option(
     "-f",

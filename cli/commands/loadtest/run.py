@@ -22,7 +22,7 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.terminal.output import note
 from kvstore.cli.common.terminal.progress import ProgressDisplay
-from kvstore.errors import KvstoreError
+from kvstore.errors import KvstoreError, NeedsStrong
 from kvstore.loadtest.fresh_cluster import LoadCluster, fresh_cluster
 from kvstore.loadtest.levels.settings import USERS, Settings
 from kvstore.loadtest.locust_arguments import Need, check_arguments, unused_settings
@@ -183,6 +183,11 @@ def _own_target(options: CliOptions, prefix: str, profile: str) -> Iterator[tupl
     target = Target((f"file:{Path(file).absolute()}",) if file else options.members, options.credentials, prefix)
     try:
         asyncio.run(check_access(target, needs_locks=profile != LEVELS))
+    except NeedsStrong:
+        raise CommandFailed(
+            f"Cannot run the load test under {prefix!r}. Its policy has writes_need=strong, but the consistency check "
+            "also sends weak writes. Choose another --prefix."
+        ) from None
     except KvstoreError as error:
         reason = "; ".join(filter(None, (describe_error(error).rstrip("."), advice_for(error))))
         raise CommandFailed(f"Cannot run the load test under {prefix!r}. {reason}") from None

@@ -159,6 +159,14 @@ def test_exceeded_quota_is_a_failure_that_the_verdict_names(store: Store, tmp_pa
     assert store.contents() == OTHER_KEYS
 
 
+def test_prefix_that_needs_strong_writes_is_refused_with_the_reason(store: Store, tmp_path) -> None:
+    root = Cli(store.cluster.endpoints, store.cli.settings | {"KVSTORE_TOKEN": ROOT_TOKEN})
+    assert root("policy", "set", f"{PREFIX}strong/", "--writes-need=strong").code == 0
+    result = store.cli("loadtest", f"--prefix={PREFIX}strong/", "--consistency=strong", f"--report={tmp_path}")
+    assert root("policy", "remove", f"{PREFIX}strong/").code == 0
+    assert (result.code, "also sends weak writes. Choose another --prefix" in result.err) == (1, True), result.err
+
+
 def test_missing_permission_is_named_before_any_load(store: Store, tmp_path) -> None:
     result = store.cli("loadtest", "--prefix=app/", f"--report={tmp_path / 'report'}")
     assert (result.code, "Permission denied" in result.err) == (1, True), result.err
