@@ -18,7 +18,7 @@ import kvstore
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
-from tests.support.relay import Relay
+from tests.support.relay import Relay, http_error
 
 pytestmark = [pytest.mark.cluster, pytest.mark.extended]
 KEYS = 200
@@ -135,6 +135,17 @@ def test_workload_that_the_cluster_refuses_loads_nothing(url: str, tmp_path, opt
     result = Cli([url])("loadtest", f"--report={tmp_path}", *options.split())
     assert (result.code, "Cannot run this workload" in result.err, "loading" in result.err) == (2, True, False)
     assert int(Cli([url])("count", "").out) == 0
+
+
+@pytest.mark.parametrize(("keys", "value_bytes"), [(1000, 2048), (2, 1_000_000)])
+def test_keys_load_through_a_proxy_that_limits_a_body_to_one_mib(url: str, tmp_path, keys, value_bytes) -> None:
+    (limits := tmp_path / "limits.toml").write_text("[any]\nfailures_max = 0")
+    options = f"--keys={keys} --value-bytes={value_bytes} --rate=5 --time=1s --report={tmp_path} -- --no-judge"
+    with Relay(url) as proxy:
+        proxy.fail_after(lambda request: len(request) > 1 << 20, http_error(413))
+        result = Cli([proxy.address])("loadtest", f"--thresholds={limits}", *options.split())
+    assert f"loading: {keys:,} of {keys:,} keys" in result.err
+    assert result.code == 0, result.out.decode() + result.err
 
 
 def test_interrupted_load_of_a_billion_keys_leaves_none(url: str, tmp_path) -> None:
