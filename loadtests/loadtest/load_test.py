@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 import os
 import secrets
 import signal
@@ -33,6 +34,7 @@ from kvstore.loadtest.ramp import Ramp
 from kvstore.loadtest.request_names import MIX_KEYS, MIX_VALUE_BYTES, WORKLOAD_USER
 from kvstore.loadtest.scenario import SCENARIO_VARIABLE
 from kvstore.loadtest.stalls import stall_warning
+from kvstore.loadtest.steps import generator_problem
 from kvstore.loadtest.thresholds import (
     DEFAULT_FILE,
     SCENARIO_USERS,
@@ -123,7 +125,7 @@ class LoadTest:
         self.lag = LagMeter()
         self.completion = Completion()
         self.ramp = Ramp()
-        self.pacing = Pacing(environment)
+        self.pacing = Pacing(environment, self._open_connections)
         self._measuring_lag: gevent.Greenlet | None = None
         self._fixed = {name: getattr(self.options, name) for name in (*FIXED_OPTIONS, *CREDENTIAL_OPTIONS)}
 
@@ -266,6 +268,9 @@ class LoadTest:
         doubts = [warning, stall_warning(measured), self.ramp.warning()]
         if self.pacing.is_search:  # The search overloads on purpose, and judges each step by itself.
             doubts = []
+        elif problem := generator_problem(self.pacing.steps, has_missed_limit=any(row.broken for row in rows)):
+            problems.append(problem)
+            doubts.remove(warning)
         total = self.environment.stats.total
         seconds = round((total.last_request_timestamp or total.start_time) - total.start_time, 3)
         warnings = [*filter(None, doubts), *_describe_failures(self.environment.stats)]
@@ -282,6 +287,11 @@ class LoadTest:
         self.environment.process_exit_code = int(self.verdict.exit_code)
         if self.options.verdict:
             self.verdict.write(Path(self.options.verdict))
+
+    def _open_connections(self, count: int) -> None:
+        """Open the connections that the users of plain HTTP share, divided among the nodes."""
+        if self.targets_cluster and not HAS_SCENARIO and self.options.client_share < 1:
+            self.connections.fill(self.addresses, math.ceil(count / len(self.addresses)))
 
     def _measured(self) -> list[RequestStats]:
         return [

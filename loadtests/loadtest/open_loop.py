@@ -55,6 +55,8 @@ class Schedule(Struct, frozen=True):
     slow_ms: float
     backlog_s_max: float = math.inf
     """The schedule ends early if the requests of this many seconds are waiting, which spares an overloaded store."""
+    warm_users: int = 0
+    """Before the first period, each process starts this many users and opens their connections."""
     user_classes: Sequence[str] = ()
     """The names of the classes that the master has selected."""
     process: int = 0
@@ -67,6 +69,8 @@ class _Sender:
 
     due_s: float
     sample: Sample
+    blocked_s: float
+    """The part of the delay that the store caused by keeping all users busy."""
     delay_ms: float = 0.0
     requests: int = 0
     wake: Event = field(default_factory=Event)
@@ -86,10 +90,13 @@ class OpenLoop:
         self._freed = Event()
         self._extra_requests = 0
         self._stopped_s = math.inf
+        self._blocked_s = 0.0
+        """How long the schedule has waited for a free user since it was last on time."""
 
     def run(self, schedule: Schedule) -> None:
         """Send the schedule's requests, and return when each of them has been counted."""
-        self._stopped_s, self._extra_requests = math.inf, 0
+        self._stopped_s, self._extra_requests, self._blocked_s = math.inf, 0, 0.0
+        self._warm_up(schedule)
         gc.freeze()  # A full collection would otherwise visit every module and user, and delay the requests.
         began_s = time.perf_counter()
         for period in schedule.periods:
@@ -106,24 +113,37 @@ class OpenLoop:
         self._stopped_s = time.perf_counter()
         self._freed.set()
 
+    def _warm_up(self, schedule: Schedule) -> None:
+        """Give a task to many users at once, so that each starts and connects. No step counts these requests."""
+        if len(self._senders) < schedule.warm_users:
+            sample, classes = Sample(schedule.slow_ms), self._classes(schedule)
+            for kind in random.choices(classes, [kind.weight for kind in classes], k=schedule.warm_users):
+                self._dispatch(kind, time.perf_counter(), sample)
+
+    def _classes(self, schedule: Schedule) -> list[type[User]]:
+        return [self._environment.user_classes_by_name[name] for name in schedule.user_classes]
+
     def _run_period(self, schedule: Schedule, period: Period, began_s: float) -> bool:
         """Return False if the schedule has ended early."""
         sample = self._recorder.begin(period.number, schedule.slow_ms)
-        classes = [self._environment.user_classes_by_name[name] for name in schedule.user_classes]
+        classes = self._classes(schedule)
         weights = list(itertools.accumulate(kind.weight for kind in classes))
         backlog_max = max(OVERLOAD_USERS_MIN, schedule.backlog_s_max * period.rate / schedule.processes)
         overdue = 0
         for number in range(schedule.process, round(period.rate * period.seconds), schedule.processes):
             due_s = began_s + number / period.rate
             overdue = 0 if self._sleep_until(due_s) else overdue + 1
-            if overdue % BURST == BURST - 1:
+            if not overdue:
+                self._blocked_s = 0.0
+            elif overdue % BURST == BURST - 1:
                 gevent.sleep(0.0001)  # Unlike sleep(0), this polls the sockets.
             if due_s > self._stopped_s:
                 return False
             if self._extra_requests:
                 self._extra_requests -= 1
             elif not self._dispatch(random.choices(classes, cum_weights=weights)[0], due_s, sample):
-                self._record_loss(NOT_SENT, due_s, sample)
+                ms = self._record_loss(NOT_SENT, due_s, sample)
+                sample.add_send_delay(ms - 1000 * self._blocked_s, ms)
             if len(self._busy) > backlog_max or time.perf_counter() - due_s > schedule.backlog_s_max:
                 self._stopped_s = min(self._stopped_s, due_s)
         self._sleep_until(began_s + period.seconds)
@@ -152,12 +172,14 @@ class OpenLoop:
         while self._stopped_s == math.inf and time.perf_counter() < due_s + GIVE_UP_S:
             if idle:
                 sender = idle.pop()
-                sender.due_s, sender.sample, sender.requests = due_s, sample, 0
+                sender.due_s, sender.sample, sender.blocked_s, sender.requests = due_s, sample, self._blocked_s, 0
                 sender.wake.set()
             elif self._counts[kind] < USERS_MAX:
-                self._start_user(kind, sender := _Sender(due_s, sample))
+                self._start_user(kind, sender := _Sender(due_s, sample, self._blocked_s))
             else:
+                began_s = time.perf_counter()
                 self._wait_for_user(due_s + GIVE_UP_S)
+                self._blocked_s += time.perf_counter() - began_s
                 continue
             self._busy.add(sender)
             return True
@@ -206,6 +228,7 @@ class OpenLoop:
             sender.requests += 1
         if sender is not None and sender.requests == 1:
             response_time = (response_time or 0) + sender.delay_ms
+            sender.sample.add_send_delay(sender.delay_ms - 1000 * sender.blocked_s, response_time)
         else:
             self._extra_requests += 1
         has_failed = bool(details.get("exception"))
@@ -213,8 +236,10 @@ class OpenLoop:
         self._recorder.record(f"{request_type} {name}", response_time or 0, has_failed, sample)
         self._fire(request_type=request_type, name=name, response_time=response_time, **details)
 
-    def _record_loss(self, loss: tuple[str, str], due_s: float, sample: Sample) -> None:
+    def _record_loss(self, loss: tuple[str, str], due_s: float, sample: Sample) -> float:
+        """Count a request as failed, and return its latency in milliseconds."""
         name, error = loss[0], CatchResponseError(loss[1])
         ms = (time.perf_counter() - due_s) * 1000
         self._recorder.record(f"REQUEST {name}", ms, True, sample)
         self._fire(request_type="REQUEST", name=name, response_time=ms, response_length=0, exception=error, context={})
+        return ms

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import math
 import time
+from collections.abc import Callable
 from typing import Any
 
 import gevent
@@ -12,18 +14,20 @@ from locust.env import Environment
 from locust.runners import STATE_MISSING, STATE_RUNNING, MasterRunner
 
 from kvstore.loadtest.capacity import FIRST_RATE, capacity_of, next_rate, step_seconds
-from kvstore.loadtest.open_loop import GIVE_UP_S, OpenLoop, Period, Schedule
+from kvstore.loadtest.open_loop import GIVE_UP_S, USERS_MAX, OpenLoop, Period, Schedule
 from kvstore.loadtest.profiles import CAPACITY, rate_periods
 from kvstore.loadtest.samples import Sample, request_stats, step_of
 from kvstore.loadtest.step_recorder import StepRecorder
-from kvstore.loadtest.steps import Capacity, Step
+from kvstore.loadtest.steps import RATE_SHARE_MIN, Capacity, Step
 from kvstore.loadtest.thresholds import Thresholds, check_thresholds
 
 BEGIN_STEP, RUN_SCHEDULE, SAMPLES = "kvstore_begin_step", "kvstore_run_schedule", "kvstore_samples"
 SLOW_MS = 50.0
 """Without --p99, the generator is said to fall behind only if it makes requests slower than this."""
 SETTLING_SHARE = 0.1
-"""The start of a capacity step is not measured, because it opens the connections that the new rate needs."""
+"""The start of a capacity step is not measured, because the queues have yet to reach their length at the new rate."""
+WARM_S = 0.05
+"""A capacity step begins with users and connections for a pause of this length. Opening them would prolong a pause."""
 BACKLOG_S_MIN = 0.5
 BACKLOG_LIMITS = 5
 """A capacity step ends early if its backlog exceeds BACKLOG_S_MIN and this multiple of the p99 limit."""
@@ -33,9 +37,10 @@ POLL_S = 0.02
 class Pacing:
     """Exists in every Locust process. A process without workers is its own master, and sends messages to itself."""
 
-    def __init__(self, environment: Environment) -> None:
+    def __init__(self, environment: Environment, open_connections: Callable[[int], None]) -> None:
         assert environment.runner is not None
         self._environment = environment
+        self._open_connections = open_connections
         self._runner = environment.runner
         self._recorder = StepRecorder()
         self._open_loop: OpenLoop | None = None
@@ -127,6 +132,8 @@ class Pacing:
         backlog_s_max = max(BACKLOG_S_MIN, BACKLOG_LIMITS * limit_ms / 1000)
         self._run(Schedule([Period(next(self._numbers), FIRST_RATE, step_s / 2)], limit_ms))  # The warm-up.
         while (rate := next_rate(self._judged)) and time.monotonic() + step_s <= deadline_s:
+            users = math.ceil(rate * WARM_S / (len(self._live_workers()) or 1))
+            self._run(Schedule([], limit_ms, warm_users=min(users, USERS_MAX)))
             settling = Period(next(self._numbers), rate, step_s * SETTLING_SHARE)
             measured = Period(next(self._numbers), rate, step_s - settling.seconds)
             processes = self._run(Schedule([settling, measured], limit_ms, backlog_s_max))
@@ -137,7 +144,7 @@ class Pacing:
             rows = check_thresholds(thresholds, CAPACITY, request_stats(samples))
             missed = {name for row in rows for name in row.broken} - {"requests_min"}
             missed |= {"p99_ms"} if step.p99_ms > limit_ms else set()
-            if len(complete) < processes or step.requests < 0.95 * rate * measured.seconds:
+            if len(complete) < processes or step.requests < RATE_SHARE_MIN * rate * measured.seconds:
                 missed.add("rate")
             self._judged.append(msgspec.structs.replace(step, missed=sorted(missed)))
 
@@ -171,6 +178,8 @@ class Pacing:
     def _send_load(self, open_loop: OpenLoop, schedule: Schedule) -> None:
         try:
             open_loop.run(schedule)
+            if schedule.warm_users:
+                self._open_connections(schedule.warm_users)
         except Exception as error:  # A scenario's constructor may raise anything.
             self._environment.events.user_error.fire(user_instance=None, exception=error, tb=error.__traceback__)
         self._send_samples()

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import socket
 from collections import defaultdict
+from collections.abc import Sequence
 from functools import cache
 from urllib.parse import urlsplit
 
+import gevent
 from gevent.lock import Semaphore
 
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.parsers.addresses import base_path
+from kvstore.api.paths import LIVE
 from kvstore.backends.cluster.transport.blocking_connection import READ_BYTES
 from kvstore.backends.cluster.transport.messages import encode_request, fixed_headers_for
 from kvstore.backends.cluster.transport.response_parser import ResponseParser
@@ -39,6 +42,22 @@ class ConnectionPool:
 
     def send(self, node: str, call: Call) -> LoadResponse:
         """Send a request and return its response, which has the status 0 if the connection failed."""
+        return self._send(node, call, self._idle[node])
+
+    def fill(self, nodes: Sequence[str], count: int) -> None:
+        """Have `count` idle connections to each node that responds.
+
+        Each carries one request, because the unread session tickets of TLS would make it look closed.
+        """
+        call = Call("GET", LIVE, {}, b"")
+        opened: dict[str, list[socket.socket]] = {node: [] for node in nodes}
+        sends = [gevent.spawn(self._send, node, call, opened[node]) for node in nodes for _ in range(count)]
+        gevent.joinall(sends, timeout=CONNECT_TIMEOUT_S)
+        gevent.killall(sends)
+        for node, connections in opened.items():
+            self._idle[node] += connections
+
+    def _send(self, node: str, call: Call, reusable: list[socket.socket]) -> LoadResponse:
         request = encode_request(call, *_request_parts(node), self._credentials.headers())
         parser = ResponseParser()
         connection = None
@@ -53,7 +72,7 @@ class ConnectionPool:
                 if not parser.is_complete:
                     raise ConnectionResetError("The connection was closed before the end of the response.")
             if parser.is_reusable:
-                self._idle[node].append(connection)
+                reusable.append(connection)
                 connection = None
         except (OSError, ValueError, IndexError) as error:
             return LoadResponse(0, {}, b"", error)

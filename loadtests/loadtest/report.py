@@ -55,7 +55,8 @@ def render_report(verdict: LoadTestVerdict, history: Path) -> str:
         _list("Workload", verdict.workload),
         _plot(verdict, history),
         f"<h2>Steps</h2>{_table(step_table(verdict.steps))}" if verdict.steps else "",
-        "<h2>Requests</h2><p>Each cell shows the measured value and its limit, which is a minimum for requests.</p>",
+        "<h2>Requests</h2>",
+        "<p>A figure after a slash is the limit, which is a minimum for requests.</p>" if verdict.has_limits else "",
         _table(request_table(verdict)),
     ]
     if history.with_name(LOCUST_REPORT).exists():

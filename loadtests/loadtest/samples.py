@@ -39,6 +39,8 @@ class Sample(Struct):
     processor_s: float = 0.0
     late_s: float = 0.0
     """The time during which the process ran its timers late."""
+    sent_late: int = 0
+    """The slow requests that spent most of their latency waiting for the process to send them."""
 
     def add(self, name: str, ms: float, has_failed: bool) -> None:
         counts = self.latencies.setdefault(name, {})
@@ -48,13 +50,21 @@ class Sample(Struct):
         if has_failed:
             self.failures[name] = self.failures.get(name, 0) + 1
 
+    def add_send_delay(self, delay_ms: float, latency_ms: float) -> None:
+        """Record the part of a request's latency that the process caused before it sent the request."""
+        self.sent_late += latency_ms > self.slow_ms and 2 * delay_ms > latency_ms
+
     @property
     def kept_up(self) -> bool:
         """False if the process was saturated, or if its own delays and not the store made requests slow."""
         counts = _merged(self.latencies.values())
         slow_share = sum(count for ms, count in counts.items() if ms > self.slow_ms) / (counts.total() or 1)
         late_share_max = max(LATE_SHARE_MIN, BLAME_SHARE * slow_share) if slow_share else 1
-        return self.processor_s <= BUSY_SHARE_MAX * self.seconds and self.late_s <= late_share_max * self.seconds
+        return (
+            self.processor_s <= BUSY_SHARE_MAX * self.seconds
+            and self.late_s <= late_share_max * self.seconds
+            and self.sent_late <= late_share_max * counts.total()
+        )
 
 
 def step_of(samples: Sequence[Sample], offered_rate: float | None, users: int | None) -> Step:

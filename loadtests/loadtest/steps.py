@@ -9,6 +9,9 @@ from msgspec import Struct, field
 from rich.table import Table
 
 ADD_GENERATORS = "Use more --processes if there are idle cores, and otherwise more machines with --listen and --join."
+GENERATOR_BEHIND = "The load generator fell behind"
+RATE_SHARE_MIN = 0.95
+"""A step that achieves less than this share of the offered rate has missed the rate."""
 
 
 class Step(Struct, frozen=True, kw_only=True):
@@ -50,6 +53,19 @@ class Capacity(Struct, frozen=True):
         if reason:
             return f"Capacity: at least {self.rate:,.0f} requests a second {limit}. This is a lower bound: {reason}"
         return f"Capacity: {self.rate:,.0f} requests a second {limit}."
+
+
+def generator_problem(steps: Sequence[Step], *, has_missed_limit: bool) -> str | None:
+    """Return why a test with a fixed rate is inconclusive, if the generator fell behind and that cost the result."""
+    for step in steps:
+        is_short = step.achieved_rate < RATE_SHARE_MIN * (step.offered_rate or 0)
+        if step.offered_rate and not step.generator_kept_up and (is_short or has_missed_limit):
+            return (
+                f"{GENERATOR_BEHIND} at {step.offered_rate:,g} requests a second, and achieved "
+                f"{step.achieved_rate:,.0f}. The latencies include its own delays, so they do not show what the store "
+                f"can do. {ADD_GENERATORS}"
+            )
+    return None
 
 
 def step_table(steps: Sequence[Step]) -> Table:

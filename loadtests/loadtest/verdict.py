@@ -14,7 +14,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from kvstore.loadtest.steps import Capacity, Step, step_table
+from kvstore.loadtest.steps import GENERATOR_BEHIND, Capacity, Step, step_table
 from kvstore.loadtest.thresholds import ThresholdResult
 
 GOOD = "green"
@@ -78,6 +78,11 @@ class LoadTestVerdict(Struct, frozen=True):
     def _no_rate_held(self) -> bool:
         return self.capacity is not None and not self.capacity.rate
 
+    @property
+    def has_limits(self) -> bool:
+        """Whether any row shows a limit. The profile `capacity` applies its limits to the steps instead."""
+        return any(limit for row in self.rows for _, limit in _figures(row).values())
+
     def missed_limits(self) -> list[str]:
         """Return a sentence for each limit that was missed."""
         return [
@@ -98,6 +103,8 @@ class LoadTestVerdict(Struct, frozen=True):
             return f"Passed: {totals}"
         if self.exit_code == LoadTestExitCode.VIOLATED:
             outcome = "Violated: the check found a broken guarantee"
+        elif self.problems and self.problems[0].startswith(GENERATOR_BEHIND):
+            outcome = f"Inconclusive: {GENERATOR_BEHIND.lower()}"
         elif self.problems:
             outcome = "Inconclusive: the test did not run as planned"
         elif self._no_rate_held:
@@ -140,7 +147,8 @@ def print_verdict(verdict: LoadTestVerdict) -> None:
 
 def request_table(verdict: LoadTestVerdict) -> Table:
     """Return a table with the measurements and limits of each kind of request."""
-    title = f"thresholds, profile {verdict.profile or 'none'}: measured / limit, which is a minimum for requests"
+    title = f"thresholds, profile {verdict.profile or 'none'}"
+    title += ": measured / limit, which is a minimum for requests" if verdict.has_limits else ""
     table = Table(title=Text(title), title_justify="left")
     table.add_column("request", overflow="fold")
     for column in ("requests", "failed %", "p95 ms", "p99 ms", "max ms"):

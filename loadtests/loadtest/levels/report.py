@@ -18,10 +18,10 @@ STYLE = f"""
 body {{ font: 15px/1.5 system-ui, sans-serif; color: #1f2937; background: #fff; max-width: 1120px; margin: 2em auto;
         padding: 0 1em; }}
 .table {{ overflow-x: auto; }}
-table {{ border-collapse: collapse; width: 100%; font-variant-numeric: tabular-nums; white-space: nowrap; }}
-th, td {{ padding: 0 .7em; text-align: right; }}
+table {{ border-collapse: collapse; width: 100%; font-size: 14px; font-variant-numeric: tabular-nums; }}
+th, td {{ padding: 0 .5em; text-align: right; }}
 td {{ padding-block: .3em; border-top: 1px solid #d1d5db; }}
-tr > :first-child, tr > :last-child {{ text-align: left; }}
+tr > :first-child, tr > :last-child {{ text-align: left; white-space: nowrap; }}
 .violated, .inconclusive, .problem {{ color: {VIOLATION_COLOR}; overflow-wrap: anywhere; }}
 #plot {{ display: grid; grid-template-columns: repeat(auto-fill, minmax(260px, 1fr)); gap: 1em .5em; }}
 pre {{ background: #f3f4f6; padding: .7em; white-space: pre-wrap; overflow-wrap: anywhere; }}

@@ -77,3 +77,21 @@ def test_capacity_is_the_highest_step_that_held(url: str, tmp_path: Path) -> Non
     assert [step["offered_rate"] for step in verdict["steps"]] == [100, 200]
     assert verdict["capacity"] == {"rate": 200, "p99_limit_ms": 1000, "limited_by": "time"}
     assert verdict["exit_code"] == 0
+
+
+def test_rate_beyond_the_generator_is_inconclusive(url: str, tmp_path: Path) -> None:
+    verdict = run(url, tmp_path, "--rate=100000 --time=1s")
+    (problem,) = verdict["troubles"]
+    assert problem.startswith("The load generator fell behind at 100,000 requests a second")
+    assert "Verdict: Inconclusive" in (tmp_path / "report.html").read_text()
+
+
+def test_capacity_step_opens_its_connections_before_it_is_measured(url: str, tmp_path: Path) -> None:
+    log: list[bytes] = []
+    with Relay(url) as proxy:
+        proxy.fail_after(lambda request: bool(log.append(request)))
+        verdict = run(proxy.address, tmp_path, "--profile=capacity --p99=1s --time=3s")
+    (step,) = verdict["steps"]
+    probes = [number for number, request in enumerate(log) if request.startswith(b"GET /livez")]
+    assert probes[-5:] == list(range(probes[-1] - 4, probes[-1] + 1))
+    assert sum(b"keys%2F" in request for request in log[probes[-1] :]) == 150 > step["requests"]

@@ -11,7 +11,7 @@ import pytest
 from kvstore.loadtest.capacity import STEPS_PLANNED, capacity_of, next_rate
 from kvstore.loadtest.profiles import rate_periods
 from kvstore.loadtest.samples import Sample, step_of
-from kvstore.loadtest.steps import Step
+from kvstore.loadtest.steps import Step, generator_problem
 from kvstore.loadtest.verdict import LoadTestVerdict
 
 
@@ -73,6 +73,22 @@ def test_percentiles_of_several_processes_match_the_exact_ones() -> None:
 def test_generator_is_blamed_only_for_its_own_delays(processor_s, late_s, slow, kept_up) -> None:
     latencies = {"GET": {1.0: 100 - slow, 90.0: slow}}
     assert Sample(20, latencies, seconds=10, processor_s=processor_s, late_s=late_s).kept_up == kept_up
+
+
+@pytest.mark.parametrize(
+    ("delay_ms", "responses", "has_missed_limit", "is_inconclusive"),
+    [(700, 86, False, True), (700, 100, True, True), (700, 100, False, False), (100, 86, True, False)],
+)
+def test_late_sends_make_a_fixed_rate_inconclusive(delay_ms, responses, has_missed_limit, is_inconclusive) -> None:
+    sample = Sample(50, responses=responses, seconds=1, processor_s=0.6)  # The nodes have the rest of the core.
+    for _ in range(100):
+        sample.add("GET", 760, has_failed=False)
+        sample.add_send_delay(delay_ms, 760)
+    problem = generator_problem([step_of([sample], 100, None)], has_missed_limit=has_missed_limit)
+    assert (problem is not None) == is_inconclusive
+    if problem:
+        assert "--processes" in problem
+        assert LoadTestVerdict("soak", [], [], [problem]).summary().startswith("Inconclusive: the load generator fell")
 
 
 @pytest.mark.parametrize(("profile", "mean"), [("steps", 0.6), ("spike", 0.36), ("soak", 1), ("chaos", 1)])

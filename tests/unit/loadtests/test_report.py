@@ -51,6 +51,12 @@ def test_report_opens_with_the_verdict_the_missed_limits_and_the_warnings(tmp_pa
     assert sorted(parts, key=page.index) == parts
 
 
+def test_report_explains_limits_only_if_it_shows_one(tmp_path: Path) -> None:
+    unlimited = replace(FAILED, rows=[replace(FAST, limits=RequestLimits())])
+    assert "is the limit" in render_report(FAILED, tmp_path / "none")
+    assert "is the limit" not in render_report(unlimited, tmp_path / "none")
+
+
 def test_report_escapes_the_text_of_users(tmp_path: Path) -> None:
     page = render_report(WITH_MARKUP, tmp_path / "none")
     assert ("<img" in page, page.count("&lt;img")) == (False, 6)
