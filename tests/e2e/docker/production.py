@@ -77,7 +77,7 @@ def shell(machines: dict[str, str], clone: Path) -> Iterator[Shell]:
     replacements = dict(zip(ADDRESSES, hosts, strict=True))
     with closing(Shell(replacements, clean_environment(), command_prefix=[*user, machines[workstation]])) as shell:
         shell("until systemctl is-active multi-user.target; do sleep 1; done")  # booting empties /tmp
-        shell("sudo apt-get update -qq; sudo apt-get install -qq --no-install-recommends git python3-venv >/dev/null")
+        shell("sudo apt-get update -qq; sudo apt-get install -qq --no-install-recommends git >/dev/null")
         shell("sudo chown -R admin clone; cd clone")
         key = shell("ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519; cat ~/.ssh/id_ed25519.pub")
         for host in hosts:
