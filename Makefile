@@ -1,6 +1,7 @@
 # `make run` starts three local nodes, and `make help` lists the other common targets.
-# The only requirement is python3 (3.15 or newer) with pip. A virtual environment is created on first use, with a faster
-# build of the same Python version if deploy/choose_python.py finds one. Set PYTHON=... to choose the interpreter.
+# The only requirement is Python 3.15 or newer with pip, as python3 or python3.15. A virtual environment is created on
+# first use, with a faster build of the same Python version if deploy/choose_python.py finds one. Set PYTHON=... to
+# choose the interpreter.
 
 PYTHON ?=
 export PYTHON
@@ -8,7 +9,7 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: run help docs test test-all test-newest-python lint lint-python lint-javascript lint-go docker-test \
+.PHONY: run help docs test test-all lint lint-python lint-javascript lint-go docker-test \
   production-test kubernetes-test django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
   bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits bench-optimisations \
@@ -53,25 +54,18 @@ docs: $(VENV)/.documents
 
 # Four test processes suit two cores, because many tests wait for real nodes or the disk and use little CPU.
 # The tests that depend on timing then run one at a time.
-# The arguments are the interpreter, the directories, and a further condition on the marks.
+# The argument is a further condition on the marks.
 define run_tests
-@$(1) -m pytest -n 4 --dist worksteal -m "not alone $(3)" $(2)
-@$(1) -m pytest -m "alone $(3)" $$(grep -rlF --include='test_*.py' mark.alone $(2))
+@$(BIN)/python -m pytest -n 4 --dist worksteal -m "not alone $(1)" tests
+@$(BIN)/python -m pytest -m "alone $(1)" $$(grep -rlF --include='test_*.py' mark.alone tests)
 endef
 
 test: $(VENV)/.develops
-	$(call run_tests,$(BIN)/python,tests,and not extended)
+	$(call run_tests,and not extended)
 
 test-all: export TMPDIR ?= /tmp
 test-all: $(VENV)/.develops $(VENV)/.documents rclone
-	$(call run_tests,$(BIN)/python,tests)
-	@$(MAKE) --no-print-directory test-newest-python
-
-# Runs the tests of the client and the adapters, with the real forking servers, on the newest Python.
-CLIENT_TESTS := tests/contracts/stores tests/e2e/client tests/e2e/integrations tests/e2e/backends/test_file_processes.py \
-  tests/e2e/test_pytest_isolation.py $(addprefix tests/integration/kvstore/,backends client integrations) tests/unit/kvstore
-test-newest-python: newest-python
-	$(call run_tests,.compat/newest-python/bin/python,$(CLIENT_TESTS))
+	$(call run_tests)
 
 lint: lint-python lint-javascript lint-go
 
@@ -114,7 +108,7 @@ django-test: $(VENV)/.develops
 # the responses. Missing programs are installed in .compat, with micromamba and pip.
 COMPAT_STEPS ?= 10000
 COMPAT_TESTS := tests/e2e/consul/programs
-.PHONY: compat compat-quick-programs rclone newest-python
+.PHONY: compat compat-quick-programs rclone
 compat: $(VENV)/.develops
 	@$(COMPAT_TESTS)/install.sh all
 	@$(BIN)/python -m pytest -rs --timeout=900 $(COMPAT_TESTS)/test_*.py $(COMPAT_TESTS)/slow_*.py
@@ -127,9 +121,6 @@ compat-quick-programs:
 # Installs rclone for the test of the backup guide. If that fails, the other tests still run.
 rclone:
 	-@$(COMPAT_TESTS)/install.sh rclone
-
-newest-python:
-	@$(COMPAT_TESTS)/install.sh python
 
 # Generates valid and invalid requests from /openapi.json, and checks that a node behaves as that document describes.
 description: $(VENV)/.develops
@@ -292,11 +283,19 @@ clean:
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis .campaign
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
+IS_SUPPORTED := -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null
+
+# An environment of an older Python is not replaced silently, because it can hold packages that the user installed.
+.PHONY: supported-venv
+supported-venv:
+	@[ ! -e $(VENV)/pyvenv.cfg ] || $(BIN)/python $(IS_SUPPORTED) \
+	  || { echo "$(VENV) does not have Python 3.15 or newer. Delete it, and run make again." >&2; exit 1; }
+
 # Some systems ship venv without pip. In that case, an existing pip installs pip into the new environment.
-$(VENV)/.made:
-	@"$${PYTHON:-python3}" -c 'import sys; sys.exit(sys.version_info < (3, 15))' \
-	  || { echo "kvstore needs Python 3.15 or newer: make PYTHON=/path/to/python3.15"; exit 1; }
-	@python="$${PYTHON:-$$(python3 deploy/choose_python.py)}" && echo "creating $(VENV) with $$python" \
+$(VENV)/.made: | supported-venv
+	@python="$${PYTHON:-$$(python3 $(IS_SUPPORTED) && echo python3 || echo python3.15)}"; "$$python" $(IS_SUPPORTED) \
+	  || { echo "kvstore needs Python 3.15 or newer: make PYTHON=/path/to/python3.15" >&2; exit 1; }; \
+	  python="$${PYTHON:-$$("$$python" deploy/choose_python.py)}" && echo "creating $(VENV) with $$python" \
 	  && { "$$python" -m venv $(VENV) 2>/dev/null \
 	    || { "$$python" -m venv --clear --without-pip $(VENV) \
 	      && { "$$python" -m pip --python $(BIN)/python install --quiet pip \

@@ -2,10 +2,11 @@
 //
 //     node examples/locked_counter.mjs [INCREMENTS [LEASE_SECONDS]]
 //
+// It needs Node.js 26 or newer.
 // KVSTORE_ENDPOINTS lists the nodes' URLs, separated by commas, and KVSTORE_TOKEN is the access token, if any.
 // Copy request() and withLock() into your program. docs/guides/http.md explains their rules.
 
-import { randomUUID } from "node:crypto";
+import { randomUUIDv7 } from "node:crypto";
 import { hostname } from "node:os";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -24,12 +25,6 @@ class KvError extends Error {
   }
 }
 
-// Returns a version 7 UUID: the time in milliseconds, followed by the random bits of a version 4 UUID.
-function uuid7() {
-  const time = Date.now().toString(16).padStart(12, "0");
-  return `${time.slice(0, 8)}-${time.slice(8)}-7${randomUUID().slice(15)}`;
-}
-
 // Sends a request to one node after another until one gives a final response, and returns the body as a Buffer.
 // The level is the one in `path`, or else the default of the prefix or the node. A strong write is applied at most
 // once, and so is a weak increment, append or batch. Throws a KvError, whose code is "outcome-unknown" if the write
@@ -44,7 +39,7 @@ async function request(method, path, { headers = {}, body, waitS = 0, session, s
   const isWrite = !isRead && !path.startsWith("/v1/locks/");
   const mayRepeat = !isWrite || path.startsWith("/v1/kv/"); // Repeating a put or a delete gives the same value.
   let hasKey = isWrite && !/[?&]consistency=(weak|eventual)(&|$)/.test(path);
-  if (hasKey) headers.set("Idempotency-Key", uuid7());
+  if (hasKey) headers.set("Idempotency-Key", randomUUIDv7());
   const deadline = Date.now() + RETRY_S * 1000;
   let failure;
   let mayBeApplied = false;

@@ -41,8 +41,9 @@ EXAMPLE_PATHS = {
     "kvstore/deploy/systemd/install",
     "kvstore_mine.py",
     "matrix.md",
+    "Node.js",
 }
-"""Placeholders, and files that the reader creates by following an example. They are not in the repository."""
+"""Placeholders, product names, and files that the reader creates from an example. They are not in the repository."""
 
 
 def read_page(name: str) -> str:

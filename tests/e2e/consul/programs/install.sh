@@ -3,7 +3,6 @@
 # in the current directory, and the tests find the programs in .compat/bin.
 #
 #   install.sh rclone  installs only rclone, for the test of the backup guide
-#   install.sh python  installs only the newest Python, with this checkout, for the tests of the client
 #   install.sh quick   installs rclone, Consul, OpenTofu and Traefik
 #   install.sh vault   installs Consul and Vault
 #   install.sh all     installs the programs of quick and vault, PostgreSQL and Patroni
@@ -80,29 +79,14 @@ install_patroni() {
   link_programs patroni patronictl patroni
 }
 
-install_newest_python() {
-  if [ ! -x "$compat/newest-python/bin/python" ]; then
-    rm -rf "$compat/newest-python"
-    echo "installing the newest Python from conda-forge"
-    micromamba create --quiet --yes --prefix "$compat/newest-python" --override-channels --channel conda-forge \
-      'python>=3.14' pip
-  fi
-  "$compat/newest-python/bin/python" -m pip --disable-pip-version-check install --quiet -c constraints.txt \
-    -e . --group dev
-}
-
 case ${1:-} in
-  rclone | python | quick | vault | all) ;;
-  *) echo "Usage: $0 rclone|python|quick|vault|all" >&2; exit 2 ;;
+  rclone | quick | vault | all) ;;
+  *) echo "Usage: $0 rclone|quick|vault|all" >&2; exit 2 ;;
 esac
 
 create_directory
 compat=$(cd .compat && pwd -P)
 mkdir -p "$compat/bin"
-if [ "$1" = python ]; then
-  install_newest_python
-  exit
-fi
 [ "$1" = vault ] || install_if_missing rclone rclone
 [ "$1" != rclone ] || exit 0
 install_if_missing consul consul
