@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import batched
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -42,7 +43,6 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.protocol.writes import retries
-from kvstore.cluster.runtime.workers import batched
 from kvstore.cluster.transactions.outcomes import (
     Recording,
     TransactionOutcome,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import batched
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -30,7 +31,6 @@ from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
 from kvstore.cluster.model.restoration import Restoration
 from kvstore.cluster.model.timeline import RollbackStep, Timeline, may_have_changed_unrecorded
 from kvstore.cluster.runtime.ballot_clock import LEAD_MS_MAX
-from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
 

@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import batched
 from typing import Protocol
 
 from kvstore.cluster.coordination.services import NodeServices
@@ -24,7 +25,6 @@ from kvstore.cluster.model.locks.leadership import Leadership
 from kvstore.cluster.model.locks.register import NotChanged
 from kvstore.cluster.model.locks.state import decode, lock_key
 from kvstore.cluster.protocol.messages.locks import InspectLocks, LeaderChanged, ObserveElections
-from kvstore.cluster.runtime.workers import batched
 
 SUBSCRIBE_TIMEOUT_S = 0.5
 """How long the first observer of an election waits for a slow member. After a second, clients try another node."""

@@ -10,6 +10,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import batched
 
 from msgspec.structs import replace
 
@@ -18,7 +19,6 @@ from kvstore.cluster.model.locks.outcomes import WaiterConnection
 from kvstore.cluster.protocol.messages.locks import LockQueueReply, LockStepOutcome, RegisterWaiters, WaiterEntry
 from kvstore.cluster.protocol.messages.replication import PeerResult
 from kvstore.cluster.runtime.tasks import set_result_once
-from kvstore.cluster.runtime.workers import batched
 
 MANAGER_CHECK_S = 0.1
 """How often a lock proxy checks whether the lock manager that it is waiting for has changed or failed."""

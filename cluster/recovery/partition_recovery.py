@@ -23,6 +23,7 @@ import asyncio
 import itertools
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass
+from itertools import batched
 
 import structlog
 
@@ -35,7 +36,7 @@ from kvstore.cluster.recovery.plan import common_end, plan_recovery, record_iden
 from kvstore.cluster.recovery.rounds import RecoveryRounds
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
-from kvstore.cluster.runtime.workers import batched, for_each_concurrently
+from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.process.redaction import redact_key
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary

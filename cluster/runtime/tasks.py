@@ -108,8 +108,7 @@ class Tasks:
     async def cancel_all(self) -> None:
         """Cancel all running tasks and wait until they have finished.
 
-        Cancellation is repeated if necessary, because asyncio.wait_for() in Python 3.11 swallows a cancellation that
-        coincides with the result.
+        Cancellation is repeated if necessary, because a task can catch it, or wait again while it cleans up.
         """
         while self._tasks:
             for task in self._tasks:

@@ -23,7 +23,7 @@ class TickScheduler:
 
     @cached_property
     def _loop(self) -> asyncio.AbstractEventLoop:
-        return asyncio.get_running_loop()  # This makes a system call in Python 3.11.
+        return asyncio.get_running_loop()
 
     def add_batch(self, start: Callable[[], None], *, is_first: bool = False) -> None:
         """Call `start` at the end of this tick. With `is_first`, it can still add work to the tick's other batches."""

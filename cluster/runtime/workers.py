@@ -3,14 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
 from threading import Thread
-
-
-def batched[Item](items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
-    """Split the items into consecutive slices of at most `size`, like itertools.batched() in Python 3.12."""
-    return (items[start : start + size] for start in range(0, len(items), size))
 
 
 def in_batches[Item](

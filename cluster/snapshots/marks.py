@@ -11,6 +11,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import batched
 from operator import attrgetter
 from tempfile import SpooledTemporaryFile
 
@@ -29,7 +30,6 @@ from kvstore.cluster.protocol.messages.snapshots import (
     SnapshotAck,
 )
 from kvstore.cluster.replica.displaced_index import first_lacking
-from kvstore.cluster.runtime.workers import batched
 from kvstore.cluster.snapshots.open_snapshots import Changes, OpenSnapshots, ReplicaSnapshot
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, StorageError

@@ -136,8 +136,8 @@ class Credentials:
             context = ssl.create_default_context(cadata=trusted)
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An intermediate CA may be trusted directly.
         if self.ca:
-            # Python 3.13 turns strict checks on, and they reject a CA without keyUsage, such as one made by
-            # plain `openssl req -x509`. Nodes, curl and older Pythons accept it, and the user has named it.
+            # Python's default strict checks reject a CA without keyUsage, such as one made by
+            # plain `openssl req -x509`. Nodes and curl accept it, and the user has named it.
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         if self.cert:
             with _naming_options_on_error("cert", "key"):

@@ -2,7 +2,7 @@
 
 docs/guides/testing.md describes the fixtures. pytest loads this module in every test run on a machine where kvstore is
 installed, whatever the version of pytest. The hooks here therefore only observe, through the public interface that
-pytest 6 already had, and the rest of kvstore is imported only when a project uses a fixture.
+pytest 7 already had, and the rest of kvstore is imported only when a project uses a fixture.
 """
 
 from __future__ import annotations

@@ -19,12 +19,11 @@ def _real_monotonic() -> Callable[[], float]:
 
     freezegun replaces every reference to the functions of `time`, so this one comes from a second instance of that
     module. Some versions of time-machine patch the C function behind monotonic(), but not the one behind
-    perf_counter(). Both read the same clock, except on Windows before Python 3.13.
+    perf_counter(). Both read the same clock.
     """
     private_time = module_from_spec(ModuleSpec("time", BuiltinImporter))  # type: ignore[arg-type]
     BuiltinImporter.exec_module(private_time)
-    is_same = time.get_clock_info("perf_counter").implementation == time.get_clock_info("monotonic").implementation
-    clock: Callable[[], float] = private_time.perf_counter if is_same else private_time.monotonic
+    clock: Callable[[], float] = private_time.perf_counter
     return clock
 
 

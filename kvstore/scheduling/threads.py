@@ -188,13 +188,13 @@ class ThreadQueue(Protocol[T]):
 
 
 def new_thread_queue() -> ThreadQueue[Any]:
-    return _SocketQueue() if sys.version_info >= (3, 13) and hasattr(os, "fork") else _queue.SimpleQueue()
+    return _SocketQueue() if hasattr(os, "fork") else _queue.SimpleQueue()
 
 
 class _SocketQueue[T]:
     """A queue whose one reader waits on a socket, so that the process can fork without Python's hooks.
 
-    Since Python 3.13, a thread that waits on a queue or lock is linked into a global table of waiters, with an entry on
+    A thread that waits on a queue or lock is linked into a global table of waiters, with an entry on
     its own stack. Only the hooks clear that table. Without them, the child's first thread overwrites the stack, and the
     child crashes when it next uses that part of the table, even for an unrelated lock.
     """

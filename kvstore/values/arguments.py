@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Buffer
 from datetime import timedelta
 from typing import Literal, Protocol
 
@@ -21,8 +22,8 @@ Duration = float | timedelta | str
 The units of a text are `ms`, `s`, `m`, `h` and `d`. A text without a unit is a number of seconds.
 """
 
-Data = bytes | bytearray | memoryview | str
-"""The types that are accepted as a value. Other buffers work too, but have no common type before Python 3.12."""
+Data = Buffer | str
+"""The types that are accepted as a value: text, or a buffer such as bytes, a bytearray or a memoryview."""
 
 
 class Fence(msgspec.Struct, frozen=True):

@@ -91,7 +91,7 @@ def _union_decoder(members: list[Any]) -> Decoder:
     if len([each for each in members if each is not NoneType]) > 1 and not _contains(
         union, _is_foreign_to_pydantic, []
     ):
-        with suppress(TypeError):  # pydantic rejects some members, such as a `typing.TypedDict` on Python 3.11.
+        with suppress(TypeError):  # pydantic has no schema for some members.
             return _checked(pydantic_decoder(union, decoder_of))
     decoders = [decoder_of(each) for each in sorted(members, key=lambda each: each is not NoneType)]
 

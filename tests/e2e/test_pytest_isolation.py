@@ -16,8 +16,7 @@ from tests.support.tiers import extended
 
 (PYTEST_EXTRA,) = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["pytest"]
 REQUIREMENTS = {
-    "unsupported": ["pytest==6.2.5"],
-    "oldest": [PYTEST_EXTRA.replace(">=", "=="), "pluggy==0.12.0"],
+    "oldest": [PYTEST_EXTRA.replace(">=", "=="), "pluggy==0.12.0", "pytest-xdist==3.3.1"],
     "newest": ["pytest"],
 }
 """The versions of pytest that the tests download, besides the installed one."""
@@ -186,8 +185,6 @@ class TestPlugin:
 @pytest.fixture(scope="module")
 def pytest_path(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory for PYTHONPATH that provides the requested version of pytest."""
-    if request.param in ("oldest", "unsupported") and sys.version_info >= (3, 14):
-        pytest.skip("this version of pytest does not run on Python 3.14 and later")
     directory = tmp_path_factory.mktemp("pytest")
     if request.param != "installed":
         command = [sys.executable, "-m", "pip", "install", "-q", "--target", directory, *REQUIREMENTS[request.param]]
@@ -251,7 +248,7 @@ def test_both_fixtures_replace_the_real_store_without_warnings(tmp_path: Path, p
     assert (visited, real_keys) == ({"cluster", "file", "real"}, {"real"})
 
 
-@pytest.mark.parametrize("pytest_path", [*SUPPORTED, extended("unsupported")], indirect=True)
+@pytest.mark.parametrize("pytest_path", SUPPORTED, indirect=True)
 def test_plugin_does_nothing_in_a_project_that_uses_no_fixture(tmp_path: Path, pytest_path: Path) -> None:
     files = {"package/__init__.py": "", "package/test_unrelated.py": UNRELATED}
     options = ["-Werror", "--strict-markers", "--strict-config", "--doctest-modules", "package"]

@@ -9,6 +9,7 @@ import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import batched
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import Any
@@ -16,7 +17,6 @@ from uuid import uuid4
 
 import kvstore
 from kvstore.api.limits import BATCH_BYTES_MAX, OPERATIONS_MAX
-from kvstore.cluster.runtime.workers import batched
 from tests.limits.meter import Meter
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.consul_gateway import CALLER_TOKEN, GuardedGateway

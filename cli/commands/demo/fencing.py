@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
 from typing import Any
 
@@ -101,9 +100,6 @@ def _is_stopped(holder: NodeProcess) -> bool:
     """Return whether the operating system reports that the process is paused by SIGSTOP."""
     if holder.pid is None:
         return False
-    if not hasattr(os, "waitid"):  # macOS before Python 3.13
-        state = subprocess.run(["ps", "-o", "stat=", "-p", str(holder.pid)], capture_output=True, check=False).stdout
-        return state.strip().startswith(b"T")
     status = os.waitid(os.P_PID, holder.pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT)
     return status is not None and status.si_status == signal.SIGSTOP
 

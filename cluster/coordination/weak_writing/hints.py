@@ -26,6 +26,7 @@ import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import batched
 
 import structlog
 
@@ -38,7 +39,6 @@ from kvstore.cluster.protocol.writes.weak_write import is_acknowledged
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.sweeps import sweep_regularly
 from kvstore.cluster.runtime.tasks import call_safely, poll_until, set_result_once
-from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import HintPage, StorageError
 from kvstore.storage.record import Hint, Record

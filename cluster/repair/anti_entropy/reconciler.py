@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
+from itertools import batched
 
 from kvstore.cluster.coordination.reading.digest_reads import KEYS_MAX
 from kvstore.cluster.coordination.reading.read_repair import clear_promise
@@ -27,7 +28,7 @@ from kvstore.cluster.protocol.messages.replication import (
 from kvstore.cluster.repair.anti_entropy.differences import Difference, ballot_of
 from kvstore.cluster.repair.anti_entropy.peer_session import PeerSession
 from kvstore.cluster.runtime.tasks import await_callback
-from kvstore.cluster.runtime.workers import batched, in_batches
+from kvstore.cluster.runtime.workers import in_batches
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.fences import fences_digest

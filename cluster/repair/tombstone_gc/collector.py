@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import batched
 
 import structlog
 
@@ -24,7 +25,6 @@ from kvstore.cluster.repair.tombstone_gc.fences import FenceRetirer
 from kvstore.cluster.repair.tombstone_gc.participant import MEMBERSHIP_CHANGING, count_purgeable
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import blocks_watermark, shortest_purge_after_s
 from kvstore.cluster.replica.fenced_rows import is_due, may_purge, retirement_horizon
-from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.ballot import EPOCH_MS, ballot_of, unix_ms_of
 from kvstore.storage.engine import DeadRow, StorageError
 

@@ -13,9 +13,9 @@ import asyncio
 import mmap
 from collections.abc import Collection, Iterable
 from hashlib import blake2b
+from itertools import batched
 
 from kvstore.cluster.replica.filters.refills import RefillSchedule
-from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.engine import StorageEngine
 from kvstore.storage.keyspace import HASH_BITS, hashes_of
 

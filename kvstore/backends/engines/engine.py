@@ -359,7 +359,7 @@ def optional_member[T](engine: Engine, select: Callable[[FullEngine], T]) -> T |
     """Return the member that `select` reads from the engine, or None if the engine lacks it or has set it to None.
 
     Unlike a name in a string, `select` is checked by mypy. isinstance() with a protocol is too slow for every call, and
-    from Python 3.12 on it misses the members that a wrapper forwards with `__getattr__`.
+    it misses the members that a wrapper forwards with `__getattr__`.
     """
     try:
         return select(cast("FullEngine", engine))

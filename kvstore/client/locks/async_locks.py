@@ -6,11 +6,12 @@ async with client.lock("reports", ttl=10) as lock:    # The lease is renewed in 
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from kvstore.client.locks.lease_holder import AsyncLeaseHolder, coroutine_function
+from kvstore.client.locks.lease_holder import AsyncLeaseHolder
 from kvstore.client.locks.observer import AsyncObserver
 from kvstore.values import Leader
 
@@ -34,7 +35,7 @@ class AsyncLock(AsyncLeaseHolder):
         """
         return self.fenced.fence
 
-    @coroutine_function
+    @inspect.markcoroutinefunction
     def acquire(self) -> Coroutine[Any, Any, None]:
         """Wait for the lock, acquire it, and renew its lease in the background until `release()`.
 
@@ -93,7 +94,7 @@ class AsyncElection(AsyncLeaseHolder):
         """True if this candidate is the leader, and its lease has not expired according to the local clock."""
         return self.is_held
 
-    @coroutine_function
+    @inspect.markcoroutinefunction
     def campaign(self) -> Coroutine[Any, Any, None]:
         """Wait to become the leader, and remain the leader until `resign()`.
 

@@ -16,7 +16,7 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -70,15 +70,6 @@ class Acquisition:
         if caller is None or caller is other.caller or self.process is not other.process:
             return False
         return caller.is_alive() if isinstance(caller, threading.Thread) else not caller.done()
-
-
-def coroutine_function[Function: Callable[..., Any]](function: Function) -> Function:
-    """Mark a plain function that returns a coroutine, so that introspection and mocks treat it like `async def`."""
-    if hasattr(inspect, "markcoroutinefunction"):
-        inspect.markcoroutinefunction(function)
-    else:  # Python 3.11
-        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
-    return function
 
 
 class AsyncLeaseHolder:
@@ -175,7 +166,7 @@ class AsyncLeaseHolder:
         """
         await self._require_held().renew()
 
-    @coroutine_function
+    @inspect.markcoroutinefunction
     def take(self) -> Coroutine[Any, Any, None]:
         """Acquire the lock. `take()` implements `acquire()` and `campaign()`, and raises the same errors."""
         # This is not an `async def`, so that the recorded caller is the task that calls the method, even if another

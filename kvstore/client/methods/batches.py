@@ -200,7 +200,7 @@ class AsyncBatches(ClientBase):
         by_key = values_by_key(values)
         written = 0
         all_puts = (Put(key, value, ttl=ttl, content_type=content_type) for key, value in by_key.items())
-        for puts in in_batches(all_puts, lambda put: len(put.value), BYTES_PER_BATCH, KEYS_PER_BATCH):
+        for puts in in_batches(all_puts, lambda put: len(to_bytes(put.value)), BYTES_PER_BATCH, KEYS_PER_BATCH):
             try:
                 results = await self.batch(puts, consistency=consistency, w=w, timeout=timeout)
             except KvstoreError as error:

@@ -53,7 +53,6 @@ def count_bytecodes(work: Work) -> Iterator[None]:
             frame.f_trace = function.on_event
             frame.f_trace_lines, frame.f_trace_opcodes = False, True
 
-    sys._getframe().f_trace_opcodes = True  # noqa: SLF001 - Python 3.12 needs one such frame before settrace()
     sys.settrace(on_call)
     try:
         yield

@@ -71,7 +71,7 @@ def _parameters(value: Any) -> Parameters | None:
     if not callable(value):
         return None
     if inspect.ismethoddescriptor(value) and getattr(value, "__objclass__", None) is BaseException:
-        return []  # Only newer Pythons know the signatures of these inherited methods.
+        return []  # The pinned names have no signatures for these inherited methods.
     try:
         parameters = inspect.signature(value).parameters.values()
     except TypeError, ValueError:

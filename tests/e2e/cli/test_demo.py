@@ -13,11 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.commands.demo.fencing import _is_stopped
 from kvstore.cli.commands.demo.narrator import CLAIMS
-from kvstore.tools.local.node_process import NodePlan, NodeProcess
 from tests.support.cli_runner import Cli
-from tests.support.cluster_harness import is_running, wait_until
+from tests.support.cluster_harness import is_running
 
 DURATION_MAX_S = 60.0
 EXIT_TIMEOUT_S = 150.0
@@ -148,18 +146,3 @@ def test_keep_option_keeps_the_data_directories(demo: Demo) -> None:
     assert f"the nodes' data directories and logs are in {directory}" in err
     assert {path.name for path in directory.iterdir()} == {"n1", "n2", "n3"}
     assert not demo.processes()
-
-
-async def test_paused_process_is_recognised_without_waitid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Python before 3.13 has no os.waitid on macOS."""
-    process = NodeProcess(NodePlan("sleeper", "", 0, tmp_path, ["sleep", "600"], os.environ))
-    await process.start()
-    try:
-        with monkeypatch.context() as patch:
-            patch.delattr(os, "waitid")
-            assert not _is_stopped(process)
-            process.send_signal(signal.SIGSTOP)
-            wait_until(lambda: _is_stopped(process), "the process to be stopped")
-    finally:
-        process.send_signal(signal.SIGKILL)
-        await process.wait_for_exit()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import pty
 import signal
 import subprocess
 import sys
@@ -450,10 +449,14 @@ class Terminal:
     """A context manager that runs a program in the foreground of a new pseudo-terminal."""
 
     def __init__(self, cli: Cli, *command: str) -> None:
-        self.pid, self._fd = pty.fork()
-        if self.pid == 0:
-            signal.signal(signal.SIGINT, signal.SIG_DFL)
-            os.execvpe(command[0], command, cli.environment())
+        self._fd, terminal = os.openpty()
+        # A new interpreter takes the terminal, because it is not safe to fork this process, which has threads.
+        login = [sys.executable, "-c", "import os, sys; os.login_tty(0); os.execvp(sys.argv[1], sys.argv[1:])"]
+        actions = [(os.POSIX_SPAWN_DUP2, terminal, 0)]
+        self.pid = os.posix_spawn(
+            sys.executable, [*login, *command], cli.environment(), file_actions=actions, setsigdef=[signal.SIGINT]
+        )
+        os.close(terminal)
         self.output = ""
         self._is_reaped = False
 

@@ -58,7 +58,7 @@ def fork_without_hooks():
 
     def create_child():
         held = queue.SimpleQueue()
-        released, release = os.pipe()  # A thread that waits on a queue would crash the child since Python 3.13.
+        released, release = os.pipe()  # A thread that waits on a queue would crash the child.
         client._background.loop.call_soon_threadsafe(lambda: held.put(None) or os.read(released, 1))
         held.get()
         let_threads_fall_asleep()

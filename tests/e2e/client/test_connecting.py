@@ -211,6 +211,7 @@ async def test_last_addresses_are_used_while_the_name_server_is_out(connect, nod
             await writing
 
 
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_forked_child_does_not_wait_for_its_parents_lookup(node, names, ports):
     names.slow.add("store.test")
     with (

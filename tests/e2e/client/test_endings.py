@@ -117,7 +117,7 @@ class Programs:
 
     def run_cleanly(self, program: str, situation: str) -> None:
         """Check that the program reaches its end, exits, and reports no error or warning."""
-        warnings = ["-W", "ignore:This process:DeprecationWarning"]  # Python 3.12 warns about a fork with threads.
+        warnings = ["-W", "ignore:This process:DeprecationWarning"]  # Python warns about a fork with threads.
         command = [self._executable, *warnings, PROGRAMS / program, self._address, self._prefix, situation]
         ended = subprocess.run(command, env=self._environment, capture_output=True, text=True, timeout=120, check=False)
         assert (ended.returncode, ended.stdout, ended.stderr) == (0, "done\n", ""), ended.stderr

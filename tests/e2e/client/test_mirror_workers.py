@@ -123,7 +123,7 @@ def test_idle_workers_get_changes_and_their_successors_do_not_go_back(
 
 @pytest.mark.extended
 def test_uwsgi_workers_survive_the_idle_threads_of_their_master(node: str, ports: PortBlock, tmp_path: Path) -> None:
-    """Since Python 3.13, a thread that waits on a lock during a fork without hooks can crash the child."""
+    """A thread that waits on a lock during a fork without hooks can crash the child."""
 
     def visit() -> list[str]:
         with closing(HTTPConnection("127.0.0.1", ports.base, timeout=60)) as connection:

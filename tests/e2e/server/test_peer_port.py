@@ -6,7 +6,6 @@ import hmac
 import os
 import shutil
 import socket
-import sys
 import time
 from collections.abc import Iterator
 from hashlib import sha256
@@ -183,10 +182,7 @@ def test_text_encoding_of_the_secret_file_does_not_change_the_proof(saved: bytes
         (b"\xff\xff\xff\xff" + b"x" * 100, "4294967295 bytes was announced"),
         (b"\x00\x00\x00\x00", "truncated"),
         (b"\x00\x00\x00\x08\xc1\xc1\xc1\xc1\xc1\xc1\xc1\xc1", "MessagePack"),
-        (
-            b"\x00\x00\x0f\x06\x95\x04\xc4\x00\xc0\x16" + b"\x91" * 0xF00,
-            "recursion" if sys.version_info < (3, 12) else "truncated",
-        ),
+        (b"\x00\x00\x0f\x06\x95\x04\xc4\x00\xc0\x16" + b"\x91" * 0xF00, "truncated"),
         (b"\x00\x00\x00\x02\x91\x04", "arrived out of order"),
     ],
     ids=["http", "4 GB", "empty", "no msgpack", "deep", "ready at once"],

@@ -350,6 +350,7 @@ def run_in_fork(work: Callable[[], None]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_forked_child_opens_its_own_connection(file: SharedFile) -> None:
     file.write(putting(b"a", b"1"))
     inherited = file._connection
@@ -364,6 +365,7 @@ def test_forked_child_opens_its_own_connection(file: SharedFile) -> None:
     assert file._connection is inherited
 
 
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_fork_waits_for_the_transaction_of_another_thread(file: SharedFile, path: Path) -> None:
     """Otherwise the child's SQLite would assume that it holds the parent's lock, and both could write at once."""
     file.write(putting(b"a", b"0"))

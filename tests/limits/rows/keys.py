@@ -5,9 +5,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from functools import partial
+from itertools import batched
 
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
-from kvstore.cluster.runtime.workers import batched
 from kvstore.cluster.snapshots.marks import IDLE_S_MAX, INDEX_BYTES_MAX, KEY_OVERHEAD_BYTES, MARKS_MAX, SAVED_BYTES_MAX
 from kvstore.errors import KvstoreError
 from tests.limits.meter import MIB

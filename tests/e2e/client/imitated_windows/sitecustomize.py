@@ -29,8 +29,7 @@ POSIX_ONLY = {
 for module, names in (*LINUX_ONLY.items(), *POSIX_ONLY.items()):
     for name in names.split():
         vars(module).pop(name, None)
-if hasattr(os, "process_cpu_count"):
-    os.process_cpu_count = os.cpu_count  # as on systems without sched_getaffinity
+os.process_cpu_count = os.cpu_count  # as on systems without sched_getaffinity
 os.supports_dir_fd.clear()  # shutil then removes directories by their paths.
 sys.modules.update(dict.fromkeys(("fcntl", "resource", "termios", "tty", "pwd", "grp", "uvloop")))
 del asyncio.SelectorEventLoop.add_signal_handler  # the base class raises NotImplementedError, as on Windows

@@ -487,7 +487,6 @@ async def test_identifying_an_unreachable_peer_leaves_no_unretrieved_exception(p
 
 
 async def test_dialler_stops_when_cancelled_in_the_same_tick_as_a_wake_up(pair: LinkedPair) -> None:
-    """Python 3.11 drops the cancellation of a wait with a timeout if the awaited event occurs in the same iteration."""
     dialler = pair.dial(1)
     await until(lambda: bool(dialler._logged_reason))
     dialler.dial_now()

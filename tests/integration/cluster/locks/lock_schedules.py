@@ -119,11 +119,8 @@ async def run_schedule(seed: int) -> None:
         async with asyncio.TaskGroup() as group:
             for work in (inject_faults(), *(client(f"c{number}") for number in range(6))):
                 group.create_task(work)
-    except ExceptionGroup as failed:  # Before Python 3.11.4, except* wraps a raised exception in a group.
-        violations = [error for error in failed.exceptions if isinstance(error, Violation)]
-        if not violations:
-            raise
-        raise violations[0] from None
+    except* Violation as violations:
+        raise violations.exceptions[0] from None
     cluster.network.heal()
     if critical_sections <= 20:
         raise Violation(f"only {critical_sections} critical sections were entered (seed {seed})")

@@ -238,13 +238,11 @@ FORKS = pytest.mark.parametrize(
 
 def run_without_errors(program: str) -> None:
     """Run a Python program, and check that it succeeds without output on stderr."""
-    # Python 3.12 warns about a fork in a process that has threads.
+    # Python warns about a fork in a process that has threads.
     command = [sys.executable, "-W", "ignore:This process:DeprecationWarning", "-c", program]
     process = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    # On Python 3.13, gevent fails to stop its own threads after the program has ended.
-    is_gevent_warning = sys.version_info >= (3, 13) and process.stderr.startswith(
-        "Exception ignored on threading shutdown"
-    )
+    # gevent fails to stop its own threads after the program has ended.
+    is_gevent_warning = process.stderr.startswith("Exception ignored on threading shutdown")
     assert process.returncode == 0
     assert not process.stderr or is_gevent_warning, process.stderr
 

@@ -198,6 +198,7 @@ def test_threads_share_a_sync_client_and_exclude_each_other_with_a_lock(path: Pa
         assert [entry.key for entry in db.list()] == ["n"]
 
 
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_forked_child_can_use_the_async_client_of_its_parent(path: Path) -> None:
     db = kvstore.open_async(path)
     asyncio.run(db.put("a", "parent"))

@@ -60,7 +60,7 @@ def record_tasks() -> Iterator[list[str]]:
 
     loop = asyncio.get_running_loop()
     loop.set_task_factory(lambda loop, coroutine, **options: RecordedTask(coroutine, loop=loop, **options))
-    asyncio.Task = RecordedTask  # From Python 3.12 on, aiohttp bypasses the task factory.
+    asyncio.Task = RecordedTask  # aiohttp bypasses the task factory.
     try:
         yield names
     finally:

@@ -208,7 +208,7 @@ async def test_total_size_of_returned_values_is_limited(node: HttpNode, monkeypa
         (b'{"operations": [' + b"9" * 5_000 + b"]}", None, None),
         (b'{"operations": ["\xff"]}', 400, "bad-json"),
         (b'\xef\xbb\xbf{"operations": []}', 400, "bad-json"),
-        (b'{"operations": ' + b"[" * 20_000 + b"]" * 20_000 + b"}", None, None),  # Python 3.14 parses this depth.
+        (b'{"operations": ' + b"[" * 20_000 + b"]" * 20_000 + b"}", None, None),  # Python parses this depth.
         (b"[" * 200_000, 400, "bad-json"),
         (json.dumps({"operations": [{"op": "get", "key": "a"}] * 1_001}).encode(), 413, "too-large"),
         (b'{"operations": []}' + b" " * (16 << 20), 413, "too-large"),
