@@ -35,9 +35,9 @@ _PACKAGE = Path(__file__).parent
 LOCUST = (sys.executable, "-P", str(_PACKAGE / "locust_main.py"), "-f", str(_PACKAGE / "locustfile.py"))
 STOP_TIMEOUT_S = 8
 """How long a stopping user may take to finish its request. This is longer than a node's default request timeout."""
-VERDICT_TIMEOUT_S = 180.0
+VERDICT_TIMEOUT_S = 260.0
 """How long to wait for Locust's verdict after the load has ended."""
-REPORT_TIMEOUT_S = 60.0
+REPORT_TIMEOUT_S = 140.0
 """How long Locust may take to write its report after a signal. This is shorter, because a person is waiting."""
 HISTORY = "stats_stats_history.csv"
 POLL_S = 0.25

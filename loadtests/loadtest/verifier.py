@@ -26,9 +26,10 @@ ROUND_S = 10
 """How long one round of `kvstore verify` sends requests. Its final reads, clean-up and analysis take extra time."""
 RATE = 60
 """The maximum operations per second of `kvstore verify`. The rate is low because Locust generates the load."""
-LIGHT_ROUND_S, LIGHT_RATE = 40, 20
-"""The same for a search for the capacity, where the start of each round and its requests can spoil a step."""
-LAST_ROUND_TIMEOUT_S = 170.0
+LIGHT_ROUND_S, LIGHT_RATE = 120, 20
+"""The same for a search for the capacity. The processor time of an analysis and of the next round's start can spoil a
+step, so one round covers a search of the default length."""
+LAST_ROUND_TIMEOUT_S = 250.0
 """How long to wait for the running round of `kvstore verify` after the load has ended."""
 OPTIONAL_WORKLOADS = ("vote", "history", "convergence")
 """These run only on request. A vote cannot be deleted, a history changes the policies, and convergence cannot be
