@@ -1,5 +1,7 @@
 // Sends HTTP requests to the node that served the page. The access token is stored for this browser tab only.
 
+import { withQuotedCode } from "./format.js";
+
 /** The path below which a proxy serves the node, such as `/kvstore`, or an empty string. */
 const basePath = new URL("..", import.meta.url).pathname.slice(0, -1);
 
@@ -47,7 +49,7 @@ export const postponeSignOut = (until) => (signOutDelay = Promise.allSettled([si
 /** A failed request. The status is 0 if the node did not respond, and `fields` is its error document. */
 export class Problem extends Error {
   constructor(status, detail, fields = {}) {
-    super(detail);
+    super(withQuotedCode(detail ?? `HTTP ${status}.`));
     this.status = status;
     this.fields = fields;
   }
@@ -69,9 +71,9 @@ export function requestHeaders() {
  * Send a request and return the response. Throws Problem if there is no response or if its status is 401.
  * Only a read may have a `cancel` signal.
  */
-export async function send(method, path, query = {}, body = undefined, cancel = undefined) {
+export async function send(method, path, query = {}, body = undefined, cancel = undefined, moreHeaders = {}) {
   const secret = token.get();
-  const headers = requestHeaders();
+  const headers = { ...requestHeaders(), ...moreHeaders };
   const url = `${baseUrl}${path}?${new URLSearchParams(query)}`;
   const signals = [AbortSignal.timeout(FETCH_TIMEOUT_MS), cancel, (cancel || method === "GET") && pageReads.signal];
   const options = { method, headers, body, cache: "no-store", signal: AbortSignal.any(signals.filter(Boolean)) };

@@ -20,6 +20,7 @@ export const destructiveButton = (label, onclick) => button(label, onclick, "des
 export const confirmRow = (label, onconfirm, oncancel) =>
   row(button("Cancel", oncancel), button(label, onconfirm, "danger"));
 export const field = (label, input) => h("label", { className: "field" }, label, input);
+export const checkbox = (label, input) => h("label", {}, Object.assign(input, { type: "checkbox" }), " ", label);
 export const input = (properties) => h("input", { autocapitalize: "off", spellcheck: false, ...properties });
 
 /** The tone of a badge or card is "good", "warn", "bad" or "". It sets a colour, which must only reinforce the text. */

@@ -8,6 +8,11 @@ export const wholeSeconds = (rfc3339) => timestamp(rfc3339.replace(/\.\d+/, ""))
 export const clockTime = (unixS) => new Date(unixS * 1000).toISOString().slice(11, 19);
 export const millis = (ms) => (ms < 1000 ? `${number(ms)} ms` : `${number(ms / 1000)} s`);
 
+const QUOTED_OR_CODE = /(?<!\w)(?:'[^']*'|"[^"]*"|(?<![^\s(])`([^`]+)`)(?!\w)/g;
+
+/** Replace the backticks around code in a node's message with quotation marks. Quoted keys keep their backticks. */
+export const withQuotedCode = (text) => text.replace(QUOTED_OR_CODE, (whole, code) => (code ? `“${code}”` : whole));
+
 const UNIT_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 
 /** Convert a duration in the API's format, such as "1500ms" or "600s", to seconds. Any other text gives NaN. */
