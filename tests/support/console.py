@@ -21,9 +21,9 @@ AS_ROOT = {"Authorization": f"Bearer {ROOT_TOKEN}", "Content-Type": "application
 MARKUP = '<img src=x onerror="alert(1)">'
 
 
-def cluster_with_tokens(directory: Path) -> ClusterHarness:
+def cluster_with_tokens(directory: Path, replicas: int = 3) -> ClusterHarness:
     (directory / "root").write_text(ROOT_TOKEN)
-    return ClusterHarness(directory, flags=["--root-token-file", str(directory / "root")])
+    return ClusterHarness(directory, replicas=replicas, flags=["--root-token-file", str(directory / "root")])
 
 
 def call_as_root(cluster: ClusterHarness, method: str, path: str, body: Any = None) -> HttpResponse:

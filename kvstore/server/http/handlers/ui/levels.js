@@ -1,9 +1,11 @@
 // The page for trying the consistency levels. It sends real requests and shows their outcomes and the key's replicas.
 
-import { get, readProblem, send, timeout } from "./api.js";
+import { get } from "./api.js";
 import { confirmAction } from "./dialog.js";
-import { badge, card, cards, field, form, h, heading, input, keyName, literal, note, p, table } from "./dom.js";
+import { badge, card, cards, code, field, form, h, heading, input, keyName, note, p, table } from "./dom.js";
 import { millis } from "./format.js";
+import { levelOptions } from "./level-options.js";
+import { attempt } from "./level-requests.js";
 import { live } from "./live.js";
 import { health } from "./members.js";
 import { may, maySome, permittedPrefixes } from "./permissions.js";
@@ -14,11 +16,13 @@ const LEVELS = {
   strong: "Needs a majority of the key's replicas. A read sees every earlier strong write.",
   weak: "Needs one replica. A read may return a stale value.",
   eventual: "A write is accepted even if no replica is reachable. A read may return a stale value.",
+  bounded: "A read misses no strong write that is older than the maximum staleness. It takes no R.",
+  default: "Names no level, so the policy of the key decides, or else the node's default.",
 };
 const ACTIONS = { Write: "PUT", Read: "GET", Delete: "DELETE" };
 const permissionFor = (action) => (action === "Read" ? "read" : "write");
 const HISTORY_ROWS = 8;
-const SHOWN_BYTES_MAX = 200;
+const COLUMNS = ["Request", "Key", "Outcome", "Latency", "Receipt", "Response"];
 
 export function levelsPage(_, caller) {
   const [readable, writable] = ["read", "write"].map((permission) => permittedPrefixes(caller, permission));
@@ -26,6 +30,7 @@ export function levelsPage(_, caller) {
   const ownKey = `${prefix}${prefix && !prefix.endsWith("/") ? "/" : ""}console/try`;
   const key = input({ value: ownKey, required: true, pattern: "(?!\\.\\.?$).*", title: "Any key except . and .." });
   const value = input({ value: "hello" });
+  const options = levelOptions();
   const results = h("div", {}, note("No requests sent yet."));
   const latest = h("p", { role: "status", className: "latest" });
   const replicas = h("div", {});
@@ -39,19 +44,22 @@ export function levelsPage(_, caller) {
   };
   const run = async (action, level) => {
     if (!key.reportValidity()) return;
-    const name = key.value;
+    const [name, text] = [key.value, value.value];
     if (action !== "Read" && name !== acceptedKey && name !== ownKey) {
       if (!(await confirmChange(action, name))) return;
       acceptedKey = name;
     }
     const request = `${level} ${action.toLowerCase()}`;
     latest.textContent = `${request}: sent…`;
-    const startedAt = performance.now();
-    const { tone, outcome, detail, acknowledgedBy } = await attempt(ACTIONS[action], level, name, value.value);
+    const query = options.queryFor(ACTIONS[action], level);
+    const session = options.session();
+    const { tone, outcome, detail, receipt, latencyMs } = await attempt(ACTIONS[action], name, query, text, session);
     latest.textContent = `${request}: ${outcome}`;
-    history.unshift([request, badge(tone, outcome), millis(performance.now() - startedAt), acknowledgedBy, detail]);
+    const named = Object.entries(query).filter(([each]) => each !== "consistency").map((pair) => pair.join("="));
+    const described = [request, [...named, ...(session ? ["in a session"] : [])].map((each) => note(each))];
+    history.unshift([described, keyName(name), badge(tone, outcome), millis(latencyMs), receiptView(receipt), detail]);
     history.splice(HISTORY_ROWS);
-    results.replaceChildren(table(["Request", "Outcome", "Latency", "Replicas", "Response"], history));
+    results.replaceChildren(table(COLUMNS, history, "attempts"));
     showReplicas(name);
   };
   const levelCard = ([level, meaning]) => {
@@ -59,7 +67,9 @@ export function levelsPage(_, caller) {
       const className = action === "Delete" ? "destructive" : "";
       return h("button", { ariaLabel: `${action} ${level}`, className, onclick: () => run(action, level) }, action);
     };
-    const actions = Object.keys(ACTIONS).filter((action) => may(caller, permissionFor(action), key.value));
+    const offered = level === "bounded" ? ["Read"] : Object.keys(ACTIONS);
+    const actions = offered.filter((action) => may(caller, permissionFor(action), key.value));
+    if (!actions.length) return null;
     return card("", level, h("div", { className: "row" }, actions.map(button)), note(meaning));
   };
   key.oninput = () => {
@@ -75,6 +85,7 @@ export function levelsPage(_, caller) {
     live("Members", memberStatus),
     needsMajority ? note("A node without a majority cannot verify your token, so all levels fail there.") : null,
     form(() => {}, field("Key", key), maySome(caller, "write") && field("Value", value)),
+    options.view,
     levelCards,
     [latest, heading("Results"), results, replicas],
   ];
@@ -93,35 +104,9 @@ async function confirmChange(action, key) {
 async function memberStatus() {
   const { members, node } = await get("/v1/cluster");
   return [
-    p(`These are real requests to ${node}. Each result shows how long it took, and which replicas acknowledged it.`),
+    p(`These are real requests to ${node}. The receipt of each one says which replicas acknowledged it.`),
     h("p", { className: "row" }, members.map((member) => h("span", {}, `${member.name} `, health(member)))),
   ];
 }
 
-/** Send one request. Return its outcome and, in `acknowledgedBy`, the replicas that acknowledged it. */
-async function attempt(method, consistency, key, value) {
-  try {
-    const body = method === "PUT" ? value : undefined;
-    const response = await send(method, `/v1/kv/${encodeURIComponent(key)}`, { consistency, timeout }, body);
-    const [, needed, names] = response.headers.get("KV-Receipt")?.match(/needed=(\d+).*replicas="([^"]*)"/) ?? [];
-    const acknowledgedBy = needed && `${names || "none"} (${needed} needed)`;
-    return { ...(await outcomeOf(method, response)), acknowledgedBy };
-  } catch (problem) {
-    return { tone: "warn", outcome: "unknown", detail: p(problem.message) };
-  }
-}
-
-async function outcomeOf(method, response) {
-  if (response.status === 404) return { tone: "good", outcome: "not found" };
-  if (!response.ok) {
-    const problem = await readProblem(response);
-    const isCertain = method === "GET" || problem.outcome === "not-applied";
-    return { tone: isCertain ? "bad" : "warn", outcome: isCertain ? "failed" : "unknown", detail: p(problem.detail) };
-  }
-  const text = method === "GET" ? await preview(await response.blob()) : `version ${(await response.json()).version}`;
-  return { tone: "good", outcome: "ok", detail: literal(text) };
-}
-
-async function preview(blob) {
-  return (await blob.slice(0, SHOWN_BYTES_MAX).text()) + (blob.size > SHOWN_BYTES_MAX ? "…" : "");
-}
+const receiptView = (receipt) => receipt && p(receipt.split(", ").map((field) => [code(field), " "]));
