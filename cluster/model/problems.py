@@ -17,6 +17,8 @@ class StoreProblem(Struct, frozen=True, omit_defaults=True):
     member: str | None = None
     prefix: str | None = None
     token: str | None = None
+    unit: str | None = None
+    """Which quota of `prefix` is concerned: "keys" or "bytes"."""
 
 
 class DroppedKey(Struct, frozen=True):

@@ -55,6 +55,7 @@ def quota_problems(quotas: Iterable[QuotaState]) -> Iterator[StoreProblem]:
             f"{kind.title}: the prefix {prefix!r} uses {used:,} of {limit:,} {unit}, and {effect}.",
             f"Delete keys, or raise the limit with `kvstore policy update {argument} --{unit}-max LIMIT`.{history}",
             prefix=prefix,
+            unit=unit,
         )
 
 

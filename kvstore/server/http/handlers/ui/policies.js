@@ -12,6 +12,7 @@ import { fetchProblems, toneOf } from "./problems.js";
 import { sortableTable, sorted } from "./sorting.js";
 
 const quotasOf = (settings, policy) => settings.filter((setting) => setting.usage_field && policy[setting.name]);
+const unitOf = (setting) => setting.usage_field.replace(/_used$/, "");
 const shareOf = (setting, policy) => (policy[setting.usage_field] ?? 0) / policy[setting.name];
 
 /** Return the fraction that is used of a policy's fullest quota, or null if it has none. */
@@ -54,26 +55,23 @@ export function policiesPage({ prefix = "" }, caller) {
     },
   };
   const remove = exclusive((policy) => removePolicy(page, policy.prefix));
-  const cells = (settings, policy, problem) => {
+  const cells = (settings, policy, problems) => {
     const described = { ariaDescription: `The policy of ${policy.prefix || "all keys"}` };
     const edit = Object.assign(button("Edit", () => editPolicy(page, settings, policy)), described);
-    const fullest = fullestShare(settings, policy);
-    const tone = (setting) => (problem && shareOf(setting, policy) === fullest ? toneOf(problem) : "");
+    const problemOf = (setting) =>
+      problems.find((each) => each.prefix === policy.prefix && each.unit === unitOf(setting));
     return [
       prefixName(policy.prefix),
       ...withOwnColumn(settings).map((setting) => settingCell(setting, policy[setting.name])),
       consistencyCell(settings, policy),
-      [
-        quotasOf(settings, policy).map((setting) => usage(setting, policy, tone(setting))),
-        problem && p(badge(toneOf(problem), problem.title)),
-      ],
+      quotasOf(settings, policy).map((setting) => usage(setting, policy, problemOf(setting))),
       row(edit, Object.assign(destructiveButton("Remove", () => remove(policy)), described)),
     ];
   };
   const draw = ([{ policies, settings }, { members }, problems]) => {
     const columns = columnsFor(settings);
     const shown = sorted("policies", columns, policies.filter((policy) => policy.prefix.startsWith(prefix)));
-    const rows = shown.map((policy) => cells(settings, policy, problems.find((each) => each.prefix === policy.prefix)));
+    const rows = shown.map((policy) => cells(settings, policy, problems));
     return [
       h("div", {}, missingMembers(members)),
       row(button("New policy", () => editPolicy(page, settings), "primary")),
@@ -102,13 +100,17 @@ function missingMembers(members) {
   return names.length > 0 && card("warn", `${names.join(", ")} cannot be reached`, effect);
 }
 
-function usage(setting, policy, tone) {
+function usage(setting, policy, problem) {
   const [used, limit] = [policy[setting.usage_field], policy[setting.name]];
   if (used == null) return note("Not counted yet");
   const share = Math.min(1, used / limit);
-  const noun = setting.usage_field.replace(/_used$/, "");
+  const noun = unitOf(setting);
   const text =
     setting.unit === "bytes" ? `${size(used)} of ${size(limit)}` : `${number(used)} of ${number(limit)} ${noun}`;
   const meter = { role: "meter", ariaLabel: setting.label, ariaValueNow: 100 * share, ariaValueText: text };
-  return [p(text), h("div", { className: "meter", ...meter }, bar(share, tone))];
+  const tone = problem ? toneOf(problem) : "";
+  return [
+    p(text, problem && [" ", badge(tone, problem.title)]),
+    h("div", { className: "meter", ...meter }, bar(share, tone)),
+  ];
 }
