@@ -57,6 +57,11 @@ def _setting_options(command: Callable[..., None]) -> Callable[..., None]:
     return command
 
 
+_literal_option = click.option(
+    "--literal", is_flag=True, help="Accept a PREFIX with * or with spaces around it, because the keys start that way."
+)
+
+
 def _no_setting_error(flags: list[str]) -> click.UsageError:
     *others, last = map(_option_name, flags)
     return click.UsageError(f"Give {', '.join(others)} or {last}. Nothing was changed.")
@@ -65,9 +70,10 @@ def _no_setting_error(flags: list[str]) -> click.UsageError:
 @policy_command.command("set", cls=DashArgumentCommand)
 @click.argument("prefix", type=KEY)
 @_setting_options
+@_literal_option
 @timed_store_options
 @click.pass_obj
-def set_command(options: CliOptions, /, prefix: str, **settings: Any) -> None:
+def set_command(options: CliOptions, /, prefix: str, literal: bool, **settings: Any) -> None:
     """Set the policy of the keys that start with PREFIX.
 
     This replaces all settings of the prefix's previous policy, and warns if that turns one off. To keep the others, use
@@ -76,12 +82,17 @@ def set_command(options: CliOptions, /, prefix: str, **settings: Any) -> None:
     """
     if all(value is None for value in settings.values()):
         raise _no_setting_error(_FLAGS)
-    _change(options, lambda client: client.set_policy(prefix, **settings, timeout=options.timeout), "setting")
+    _change(
+        options,
+        lambda client: client.set_policy(prefix, **settings, literal=literal, timeout=options.timeout),
+        "setting",
+    )
 
 
 @policy_command.command("update", cls=DashArgumentCommand)
 @click.argument("prefix", type=KEY)
 @_setting_options
+@_literal_option
 @click.option(
     "--unset",
     type=click.Choice(_FLAGS),
@@ -91,7 +102,7 @@ def set_command(options: CliOptions, /, prefix: str, **settings: Any) -> None:
 )
 @timed_store_options
 @click.pass_obj
-def update_command(options: CliOptions, /, prefix: str, unset: tuple[str, ...], **settings: Any) -> None:
+def update_command(options: CliOptions, /, prefix: str, unset: tuple[str, ...], literal: bool, **settings: Any) -> None:
     """Change some settings of the policy of PREFIX, and keep the others.
 
     This creates the policy if there is none, and removes it if no setting is left.
@@ -102,7 +113,11 @@ def update_command(options: CliOptions, /, prefix: str, unset: tuple[str, ...], 
             raise click.UsageError(f"Give either {_option_name(setting)} or --unset {setting}. Nothing was changed.")
     if not changes:
         raise _no_setting_error([*_FLAGS, "unset"])
-    _change(options, lambda client: client.update_policy(prefix, **changes, timeout=options.timeout), "updating")
+    _change(
+        options,
+        lambda client: client.update_policy(prefix, **changes, literal=literal, timeout=options.timeout),
+        "updating",
+    )
 
 
 def _with_warnings[Result](options: CliOptions, call: Callable[[AsyncClient], Awaitable[Result]], verb: str) -> Result:

@@ -6,6 +6,7 @@ A secret is shown only once, when its token is created or rotated. The cluster s
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from math import inf
@@ -124,12 +125,12 @@ def token_command() -> None:
 @click.argument("name", type=ParsedType("name", _parse_name))
 @option(
     "--allow",
-    type=ParsedType("permission", PermissionGrant.parse),
     multiple=True,
     metavar="PERMISSION:PREFIX",
     help="Grant read, write, lock or admin permission for a key prefix, such as read:app/. Repeat the option for each "
     "grant. No permission includes another.",
 )
+@option("--literal", is_flag=True, help="Take each prefix of --allow as written, with any *, spaces and commas.")
 @option(
     "--expires",
     type=ParsedType("duration", _parse_lifetime),
@@ -150,13 +151,17 @@ def token_command() -> None:
 @_secret_options
 @click.pass_obj
 def create_command(
-    options: CliOptions, /, name: str, allow: tuple[PermissionGrant, ...], out: Path | None, **limits: float | None
+    options: CliOptions, /, name: str, allow: tuple[str, ...], literal: bool, out: Path | None, **limits: float | None
 ) -> None:
     """Create a token called NAME and print it.
 
     The token is shown only once, and cannot be retrieved later.
     """
-    request_body: dict[str, object] = {"name": name, "allow": list(map(str, allow))}
+    try:
+        grants = [str(PermissionGrant.parse(text, literal=literal)) for text in allow]
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint=["--allow"]) from None
+    request_body: dict[str, object] = {"name": name, "allow": grants, **({"literal": True} if literal else {})}
     request_body |= {field: _LIMIT_FORMATS[field](limit) for field, limit in limits.items() if limit is not None}
     shown = escape_unprintable(name)
     if_lost = f"If `kvstore token list` shows {shown}, its secret is lost: revoke the token and create it again."
@@ -367,7 +372,8 @@ def _format_token(token: Token, options: CliOptions) -> Token:
     """Return an access token's fields for printing: unchanged for JSON, and shortened for a table."""
     if wants_json(options.output):
         return token
-    shown = {**token, "allow": " ".join(token["allow"]) or "-"}
+    grants = (shlex.quote(grant) if " " in grant else grant for grant in token["allow"])
+    shown = {**token, "allow": " ".join(grants) or "-"}
     shown["expires_at"] = in_whole_seconds(token["expires_at"] or "never")
     shown |= {field: token.get(field) or "-" for field in ("offline", "rate")}
     if (ends := shown.pop("old_secrets_expire_at", None)) is not None:

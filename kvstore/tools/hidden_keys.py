@@ -10,14 +10,14 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.cluster.store import HttpStore
 from kvstore.backends.engines.store import EngineStore
 from kvstore.backends.store import Store
-from kvstore.server.auth.permissions import NameRange, Permission, PermissionGrant, PermissionSet
+from kvstore.server.auth.permissions import NameRange, Permission, PermissionSet
 
 NAMED_KEYS_MAX = 5
 """The most keys or prefixes that a message names."""
 
 
 async def permissions_of(store: HttpStore) -> PermissionSet:
-    return PermissionSet(map(PermissionGrant.parse, await store.permissions()))
+    return PermissionSet.from_listing(await store.permissions())
 
 
 async def missing_read_access(store: Store, prefix: str) -> str | None:

@@ -25,7 +25,7 @@ from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.stores import store_for_address
 from kvstore.errors import BadRequest, NoNodeReachable, NotAllowed
 from kvstore.output_files import sync_tree
-from kvstore.server.auth.permissions import Permission, PermissionGrant, PermissionSet
+from kvstore.server.auth.permissions import Permission, PermissionSet
 from kvstore.storage.file_modes import PRIVATE_DIRECTORY, make_private_directory
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.fault import Fault
@@ -161,7 +161,7 @@ def _require_permissions(plan: RunPlan, allowed: Iterable[str]) -> None:
 
     A test in which every request is denied would find no violation, but would prove nothing.
     """
-    rights = PermissionSet(map(PermissionGrant.parse, allowed))
+    rights = PermissionSet.from_listing(allowed)
     needed = [Permission.READ, Permission.WRITE, *([Permission.LOCK] if {"lock", "vote"} & set(plan.workloads) else [])]
     prefix = plan.prefix.encode()
     if missing := [f"{right}:{plan.base_prefix}" for right in needed if not rights.allows(right, prefix)]:

@@ -171,6 +171,25 @@ def value_size(size: int, bytes_max: int) -> None:
         raise TooLarge(f"Value too large: the limit is {bytes_max:,} bytes. Nothing was written.", limit=bytes_max)
 
 
+def policy_prefix(prefix: str, *, literal: bool) -> str:
+    """Refuse a prefix that was probably meant as a pattern or has stray spaces, because it would match no key."""
+    if literal or not needs_literal(prefix):
+        return prefix
+    mistake = (
+        "contains *, which is not a wildcard; write only the start of the keys, such as app/"
+        if "*" in prefix
+        else "has spaces around it; remove them"
+    )
+    raise invalid_parameter(
+        "prefix", f"{prefix!a:.80} {mistake}, or use the option `literal` if the keys start with this text"
+    )
+
+
+def needs_literal(prefix: str) -> bool:
+    """Return True if a policy can be set for this prefix only with the option `literal`."""
+    return "*" in prefix or prefix != prefix.strip()
+
+
 def policy(given: Mapping[PolicySetting, float | str | None], parameter: str = "policy") -> Policy:
     """Validate the settings of a policy, which are in their stored units."""
     update = policy_update({setting: value for setting, value in given.items() if value is not None}, parameter)

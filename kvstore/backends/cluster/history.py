@@ -15,6 +15,7 @@ from kvstore.api.bodies.policy_json import settings_json
 from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.parsers.durations import duration_text, parse_duration
 from kvstore.api.paths import CHANGES, HISTORY, POLICIES
+from kvstore.api.rules.validation import needs_literal
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import Result, decode_response, value_bytes_of
 from kvstore.backends.cluster.encoding.unsupported import NOT_YET_SUPPORTED
@@ -75,11 +76,11 @@ class HttpHistory:
 
     async def set_policy(self, prefix: str, policy: Policy) -> PolicyResult:
         body = orjson.dumps({name: value for name, value in settings_json(policy, duration_text).items() if value})
-        return await self._send("PUT", POLICIES, {"prefix": prefix}, _policy_result_of, body)
+        return await self._send("PUT", POLICIES, _policy_query(prefix), _policy_result_of, body)
 
     async def update_policy(self, prefix: str, update: PolicyUpdate) -> PolicyResult:
         body = orjson.dumps(settings_json(update, duration_text))
-        return await self._send("PATCH", POLICIES, {"prefix": prefix}, _policy_result_of, body)
+        return await self._send("PATCH", POLICIES, _policy_query(prefix), _policy_result_of, body)
 
     async def remove_policy(self, prefix: str) -> bool:
         return await self._send("DELETE", POLICIES, {"prefix": prefix}, _removal_of)
@@ -101,6 +102,11 @@ class HttpHistory:
 
 def _path(key: str) -> str:
     return f"{HISTORY}/{quote(key, safe='/')}"
+
+
+def _policy_query(prefix: str) -> dict[str, str]:
+    """Confirm an unusual prefix, which the client has already validated, or which a copy has read from a store."""
+    return {"prefix": prefix} | ({"literal": "true"} if needs_literal(prefix) else {})
 
 
 def _page_query(prefix: str, after: str | None) -> dict[str, str]:

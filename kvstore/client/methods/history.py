@@ -270,6 +270,7 @@ class AsyncHistory(AsyncKeys):
         r: Count | None = None,
         w: Count | None = None,
         writes_need: Literal["strong", "quorum", "all"] | None = None,
+        literal: bool = False,
         timeout: Duration | None = None,
     ) -> Policy:
         """Set the history, size limit, quota and consistency of a prefix, replacing the prefix's old policy.
@@ -298,6 +299,8 @@ class AsyncHistory(AsyncKeys):
             w: The number of replicas for writes that name no `w`, in the same form.
             writes_need: The minimum for every write: the "strong" level, or a `w` of "quorum" or "all". A write that
                 asks for less raises `BadRequest`.
+            literal: Accept a prefix that contains `*` or has spaces around it. These are never wildcards or padding, so
+                such a prefix raises `BadRequest` by default.
             timeout: The time limit, as for `put()`.
 
         Returns:
@@ -309,7 +312,7 @@ class AsyncHistory(AsyncKeys):
             NotApplied: The request was rejected or the store was unavailable, and the policy is unchanged.
             OutcomeUnknown: The policy may apply to only some writes. Repeat the call.
         """
-        prefix = _to_prefix(prefix)
+        prefix = validation.policy_prefix(_to_prefix(prefix), literal=literal)
         given = _to_settings(
             keep_versions=keep_versions,
             keep_for=keep_for,
@@ -337,6 +340,7 @@ class AsyncHistory(AsyncKeys):
         r: Count | UnsetType | None = UNSET,
         w: Count | UnsetType | None = UNSET,
         writes_need: Literal["strong", "quorum", "all"] | UnsetType | None = UNSET,
+        literal: bool = False,
         timeout: Duration | None = None,
     ) -> Policy:
         """Change the given settings of a prefix's policy, and keep the others. A value of None removes a setting.
@@ -356,6 +360,7 @@ class AsyncHistory(AsyncKeys):
             r: The number of replicas for reads that name no `r`.
             w: The number of replicas for writes that name no `w`.
             writes_need: The minimum for every write: "strong", "quorum" or "all".
+            literal: Accept a prefix that contains `*` or has spaces around it, as for `set_policy()`.
             timeout: The time limit, as for `put()`.
 
         Returns:
@@ -364,7 +369,7 @@ class AsyncHistory(AsyncKeys):
         Raises:
             KvstoreError: The change failed, as for `set_policy()`.
         """
-        prefix = _to_prefix(prefix)
+        prefix = validation.policy_prefix(_to_prefix(prefix), literal=literal)
         given = _to_settings(
             keep_versions=keep_versions,
             keep_for=keep_for,

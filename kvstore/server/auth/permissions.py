@@ -7,6 +7,7 @@ prefix covers all keys.
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from collections.abc import Iterable
 from enum import StrEnum
@@ -28,6 +29,10 @@ class Permission(StrEnum):
     """
 
 
+_SEVERAL_GRANTS = re.compile(rf"[\s,;](?:{'|'.join(Permission)})\s*:|\S/\*?[\s,;]", re.IGNORECASE)
+"""Matches where a list continues after its first prefix, as in `a write:b`, `a/ write` and `a/,b/`."""
+
+
 class NameRange(NamedTuple):
     """A contiguous range of keys or lock names: all names that start with `start`, or only `start` if `is_single`."""
 
@@ -45,27 +50,23 @@ class PermissionGrant(NamedTuple):
     prefix: str
 
     @classmethod
-    def parse(cls, text: str) -> PermissionGrant:
+    def parse(cls, text: str, *, literal: bool = False) -> PermissionGrant:
         """Parse a permission such as `read:app/` or the equivalent `read:app/*`. A bare `read` applies to all keys.
 
+        With `literal`, the prefix is all text after the first colon, which is how a node lists a stored permission.
         Raises ValueError if the text is not a valid grant.
         """
-        permission, _, pattern = text.partition(":")
+        permission, _, prefix = text.partition(":")
         if permission.lower() not in tuple(Permission):
             raise ValueError(
                 f"{text!a:.24} is not a valid permission; write PERMISSION:PREFIX, where PERMISSION is one of "
                 f"{', '.join(Permission)}"
             )
-        prefix = pattern.removesuffix("*")
-        if "*" in prefix or (prefix != pattern and _ends_in_a_word(prefix)):
-            raise ValueError(f"{text!a:.80} contains a wildcard pattern; use a plain prefix, such as {permission}:app/")
-        if any(f",{other}:" in prefix.replace(" ", "") for other in Permission):
-            raise ValueError(f"{text!a:.80} contains several permissions; pass each one separately")
-        if not prefix.isprintable() or prefix != prefix.strip() or len(prefix.encode()) >= KEY_BYTES_MAX:
-            raise ValueError(
-                f"the prefix of {text!a:.80} is too long, contains control characters, or has spaces around it"
-            )
-        return cls(Permission(permission.lower()), prefix)
+        if not literal and (mistake := _likely_mistake(prefix)):
+            raise ValueError(f"{text!a:.80} {mistake}, or use the option `literal` if the keys start with this text")
+        if not prefix.isprintable() or len(prefix.encode()) >= KEY_BYTES_MAX:
+            raise ValueError(f"the prefix of {text!a:.80} is too long or contains control characters")
+        return cls(Permission(permission.lower()), prefix if literal else prefix.removesuffix("*"))
 
     @property
     def ranges(self) -> tuple[NameRange, ...]:
@@ -97,6 +98,11 @@ class PermissionSet:
             for permission, ranges in self._ranges.items()
         }
 
+    @classmethod
+    def from_listing(cls, allow: Iterable[str]) -> PermissionSet:
+        """Return the permissions of a stored token, given the field `allow` of a node's response."""
+        return cls(PermissionGrant.parse(text, literal=True) for text in allow)
+
     def allows(self, permission: Permission, name: bytes) -> bool:
         """Return True if this set includes the permission for the given key or lock name."""
         return (
@@ -125,6 +131,18 @@ class PermissionSet:
         """
         needed = grants or (PermissionGrant(Permission.ADMIN, ""),)
         return next((grant for grant in needed if not self.can_administer(grant)), None)
+
+
+def _likely_mistake(pattern: str) -> str | None:
+    """Return why the text after a permission's colon is probably not the intended prefix, and how to correct it."""
+    prefix = pattern.removesuffix("*")
+    if _SEVERAL_GRANTS.search(pattern.strip()):
+        return "contains several permissions; give each one separately"
+    if "*" in prefix or (prefix != pattern and _ends_in_a_word(prefix)):
+        return "contains a wildcard pattern; write a plain prefix such as app/"
+    if prefix != prefix.strip():
+        return "has spaces around its prefix; remove them"
+    return None
 
 
 def _ends_in_a_word(prefix: str) -> bool:

@@ -212,7 +212,7 @@ def _add_history_routes(routes: _Routes) -> None:
     add("PUT", paths.POLICIES, history.set_policy, ADMIN_PREFIX, NODE, "policy", _json_body)
     add("PATCH", paths.POLICIES, history.update_policy, ADMIN_PREFIX, NODE, "policy", _json_body)
     add("POST", paths.POLICY_HARMS, history.find_harms, ADMIN_PREFIX, NODE, "harms", _json_body)
-    add("DELETE", paths.POLICIES, history.remove_policy, ADMIN_PREFIX, NODE, "policy")
+    add("DELETE", paths.POLICIES, history.remove_policy, ADMIN_PREFIX, NODE, "remove policy")
     add("GET", KEY_HISTORY, history.list_entries, READ_NAME, "page", "history")
     add("DELETE", KEY_HISTORY, history.erase, ADMIN_NAME, "batch", "erase")
     add("GET", paths.HISTORY, history.plan_rollback, READ_PREFIX, "page", "rollback")

@@ -29,6 +29,7 @@ LOOSELY_DESCRIBED_FIELDS = {
     ("/v1/cluster/address", "address"),  # The pattern checks neither the port range nor IPv6 syntax.
     ("/v1/count", "snapshot"),  # Only a node can make a valid id, and it needs the strong level.
     ("/v1/kv", "snapshot"),
+    ("/v1/policies", "prefix"),  # A prefix with `*` or with spaces around it needs `literal`.
     ("/v1/restore", "key"),  # A schema cannot say that base64 must decode to UTF-8.
     ("/v1/restore", "entries"),  # The last part must have no entries.
     ("/v1/tokens", "allow"),  # A portable pattern cannot list the printable characters of Unicode.

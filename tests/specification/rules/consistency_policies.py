@@ -61,6 +61,15 @@ class ConsistencyPolicyRules(ApplicationRules):
             return Refused("BadRequest")
         return self._served(level, w or settings.get("w", 1), least)
 
+    @application_step()
+    def set_policy_for_a_pattern(self) -> None:
+        """A prefix has no wildcards, so one that looks like a pattern needs `literal`."""
+        prefix = f"tuned-{next(self.environment.numbers)}/{self.dice.one_of('*', '*/orders/', ' ')}"
+        change = self.dice.one_of(self.client.set_policy, self.client.update_policy)
+        self.compare("a policy for a pattern", Refused("BadRequest"), self.call(change, prefix, r=1))
+        self.compare("a literal prefix", {"prefix": prefix, "r": 1}, self.call(change, prefix, r=1, literal=True))
+        self.compare("the removal of a literal prefix", True, self.call(self.client.remove_policy, prefix))
+
     @application_step(weight=4)
     def use_defaults_of_prefix(self) -> None:
         """Each setting comes from the longest prefix that sets it, and applies unless the call names its own."""

@@ -130,7 +130,7 @@ def _given_settings(body: Struct) -> dict[PolicySetting, int | str | None]:
 
 
 async def _store_policy(context: RequestContext, change: Policy | PolicyUpdate) -> Response:
-    prefix = context.params.prefix.encode()
+    prefix = validation.policy_prefix(context.params.prefix, literal=context.params.literal).encode()
     if any(getattr(change, setting.field) for setting in CONSISTENCY_SETTINGS):
         require_upgraded_members(context.service.view, "a policy with consistency, r, w or writes_need")
     before, after, unconfirmed = await _change_policy(context, change)

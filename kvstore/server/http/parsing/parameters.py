@@ -135,6 +135,8 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     retry_at: str = ""
     accept_loss: str | None = None
     """The id of the only loss of history that a policy change may cause, or None to allow any."""
+    literal: bool = False
+    """True if the caller confirms that a `*` or a space in the prefix of a policy is part of the keys."""
     follows_policy: bool = False
     """True if the query was parsed with PolicyDefaults."""
     named: frozenset[str] = frozenset()
@@ -285,7 +287,8 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         "observer": QueryParser("an observer", ("heartbeat", "timeout"), level),
         "snapshot": QueryParser("a request to drop a snapshot", ("saved",), level),
         "locks": QueryParser("a list of locks", (*page, "details", "timeout"), level, limit=LIST_LIMIT_MAX),
-        "policy": QueryParser("a policy", ("prefix", "accept_loss", "timeout"), level, required="prefix"),
+        "policy": QueryParser("a policy", ("prefix", "literal", "accept_loss", "timeout"), level, required="prefix"),
+        "remove policy": QueryParser("a policy", ("prefix", "accept_loss", "timeout"), level, required="prefix"),
         "harms": QueryParser("the harms of a policy change", ("prefix", "timeout"), level, required="prefix"),
         "policies": QueryParser("a list of policies", ("details", "timeout"), level),
         "history": QueryParser("a history", ("limit", "before", "version", "timeout"), level),
@@ -412,6 +415,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "limit": lambda text: validation.limit(_non_negative_integer("limit", text)),
     **{name: partial(_boolean, name) for name in ("values", "reverse", "versions", "different", "details", "problems")},
     **{name: partial(_boolean, name) for name in ("keep-ttl", "all", "saved", "heartbeat", "progress", "release")},
+    "literal": partial(_boolean, "literal"),
     **{name: partial(_version, name) for name in ("at-least", "newer-than", "before", "version")},
     **{name: partial(_time_ms, name) for name in ("at", "since")},
     **{name: partial(_non_negative_integer, name) for name in ("retry_after_ms", "partition")},

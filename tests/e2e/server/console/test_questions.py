@@ -158,7 +158,7 @@ def test_own_token_is_questioned_and_a_refusal_advises_no_wider_token(page: Page
     decline(page, "cannot give itself a longer lifetime again")
     page.get_by_label("Lifetime").fill("90d")
     click(page, "Extend token")
-    expect(page.get_by_role("alert")).to_contain_text("no later expiry")
+    expect(page.get_by_role("alert")).to_contain_text(re.compile(r"a later expiry time than its own \(\d{4}-"))
     expect(page.get_by_role("alert")).not_to_contain_text("--allow")
 
 

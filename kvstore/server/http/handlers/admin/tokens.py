@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import Annotated
 
@@ -59,7 +60,8 @@ class NewTokenBody(Struct, forbid_unknown_fields=True):
         Meta(
             max_length=GRANTS_MAX,
             description="The permissions. Each is `read`, `write`, `lock` or `admin`, then a colon and a key prefix. "
-            "The prefix must be printable, and must have no wildcards and no spaces around it.",
+            "The prefix must be printable. A final `*` after a separator is ignored. Other wildcards, spaces around "
+            "the prefix, and several permissions in one string are refused.",
         ),
     ] = ()
     expires: Annotated[
@@ -88,6 +90,9 @@ class NewTokenBody(Struct, forbid_unknown_fields=True):
             pattern="^([1-9][0-9]{0,5}|1000000)/s$",
         ),
     ] = None
+    literal: Annotated[
+        bool, documented("If true, each prefix in `allow` is taken as written, with any `*`, spaces and commas.")
+    ] = False
 
 
 _NewLifetime = Annotated[
@@ -136,7 +141,8 @@ async def create(context: RequestContext) -> Response:
     name = _validate_name(new.name)
     caller = context.caller
     access = context.service.access
-    grants = tuple(dict.fromkeys(parse_field("allow", PermissionGrant.parse, text) for text in new.allow))
+    parse_grant = partial(PermissionGrant.parse, literal=new.literal)
+    grants = tuple(dict.fromkeys(parse_field("allow", parse_grant, text) for text in new.allow))
     offline_ms = None if new.offline is None else _limited_duration_ms("offline", new.offline)
     audited_offline = {"offline_time": _duration_text(offline_ms)} if offline_ms else {}
     rate_per_s = None if new.rate is None else parse_field("rate", parse_rate, new.rate)
@@ -301,7 +307,7 @@ def _cannot_grant(context: RequestContext, excess: str, outcome: str) -> Problem
     problem = context.service.access.permission_denied(context.caller, _ADMIN_OF_ALL)
     problem.detail = (
         f"Permission denied: the token {context.caller.name} cannot grant {excess}. {outcome}. "
-        "Use the root token, or a token that was created with `--allow admin` and does not expire."
+        "Stay within that limit, or ask an administrator whose token allows more."
     )
     return problem
 

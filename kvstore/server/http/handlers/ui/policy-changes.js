@@ -5,7 +5,10 @@
 
 import { get, Problem, timeout, write } from "./api.js";
 import { confirmAction, exclusive, openDialog } from "./dialog.js";
-import { alertCard, button, field, form, h, input, keyName, note, p, propertyList, row, statusCard } from "./dom.js";
+import {
+  alertCard, button, checkbox, field, form, h, input, keyName, note, p, propertyList, row, statusCard,
+} from "./dom.js";
+import { withQuotedCode } from "./format.js";
 import { coveredPrefixes } from "./permissions.js";
 import { findHarms } from "./policy-harms.js";
 import { describeValidInput, labelledTexts, parseSetting, settingTexts } from "./policy-settings.js";
@@ -32,10 +35,10 @@ async function readPolicy(prefix) {
  * Send a change, and ask about any loss of history other than `lossId`. Return null if the user does not accept it.
  * `ask` takes the arguments of confirmAction.
  */
-async function sendChange({ method, prefix, body, lossId = NO_LOSS, isWanted, ask = confirmAction }) {
+async function sendChange({ method, prefix, body, query, lossId = NO_LOSS, isWanted, ask = confirmAction }) {
   for (;;) {
     try {
-      return await write(method, PATH, { prefix, accept_loss: lossId, timeout }, body);
+      return await write(method, PATH, { prefix, accept_loss: lossId, timeout, ...query }, body);
     } catch (problem) {
       if (problem.fields?.code !== "history-loss") throw problem;
       const title = ["Keep less history for ", prefixName(prefix), "?"];
@@ -47,7 +50,7 @@ async function sendChange({ method, prefix, body, lossId = NO_LOSS, isWanted, as
 
 function successCard(verb, prefix, { warnings = [] }, settings = []) {
   const withLabel = (text, { name, label }) => text.replaceAll(`setting ${name} `, `setting "${label}" `);
-  const text = settings.reduce(withLabel, warnings.join(" "));
+  const text = settings.reduce(withLabel, withQuotedCode(warnings.join(" ")));
   const card = statusCard([`${verb} the policy of `, prefixName(prefix), ". ", text]);
   if (warnings.length) card.classList.replace("good", "warn");
   return card;
@@ -81,6 +84,7 @@ function settingField(setting, control) {
 export function editPolicy(page, settings, policy) {
   const permitted = coveredPrefixes(page.caller, "admin");
   const prefixInput = input({ value: permitted[0] });
+  const isLiteral = input({ checked: Boolean(policy) }); // A stored policy stays editable, whatever its prefix is.
   const initialTexts = settingTexts(settings, policy);
   const inputs = new Map(settings.map((setting) => [setting, settingControl(setting, initialTexts[setting.name])]));
   const messages = h("div", {});
@@ -137,7 +141,8 @@ export function editPolicy(page, settings, policy) {
       if (conflict) return show(conflict);
       const title = ["Refuse writes to ", prefixName(prefix), "?"];
       if (harms.length && !(await ask(title, "Save anyway", harms))) return progress.remove();
-      const saved = await sendChange({ method: "PATCH", prefix, body: changes, isWanted: () => dialog.open, ask });
+      const change = { method: "PATCH", prefix, body: changes, query: isLiteral.checked ? { literal: true } : {} };
+      const saved = await sendChange({ ...change, isWanted: () => dialog.open, ask });
       if (!saved) return progress.remove();
       finish(successCard(settings.some(({ name }) => saved[name]) ? "Saved" : "Removed", prefix, saved, settings));
     } catch (problem) {
@@ -165,10 +170,13 @@ export function editPolicy(page, settings, policy) {
     return reject(inputs.get(settings[0]), "Fill in at least one setting.");
   });
 
-  const prefixHelp = { name: "prefix", label: "Prefix", description: "An empty prefix covers all keys." };
+  const prefixHelp = { name: "prefix", label: "Prefix", description: "The start of the keys. Leave it empty for all." };
   const editor = form(
     save,
-    !policy && settingField(prefixHelp, prefixInput),
+    !policy && [
+      settingField(prefixHelp, prefixInput),
+      checkbox("Literal prefix: a * or a space is part of the keys", isLiteral),
+    ],
     [...inputs].map(([setting, control]) => settingField(setting, control)),
     note("Leave a field empty to set no value here. The policy of a shorter prefix may still apply."),
     note("Keys with history accept only strong writes."),

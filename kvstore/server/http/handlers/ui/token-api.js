@@ -42,14 +42,6 @@ export async function changeToken({ name, created_at }, method, body) {
   return sendChange(name, before, method, `${TOKENS}/${encodeURIComponent(name)}`, body);
 }
 
-/** The node's own message advises a token for all keys, which the administrator of a prefix does not have. */
-const beyondOwnToken = () =>
-  new Problem(
-    403,
-    "Not allowed: a token can grant only permissions within the prefixes that it administers, and no later expiry, " +
-      "longer offline time or higher rate limit than its own. Nothing was changed.",
-  );
-
 const readToken = async (name) => (await get(TOKENS, { timeout })).tokens.find((token) => token.name === name);
 
 const readBeforeChange = (name) =>
@@ -67,7 +59,7 @@ async function sendChange(name, before, method, path, body) {
   } catch (problem) {
     if (problem.isUnknown || problem.status === 400) throw problem;
     const isSame = (after) => JSON.stringify(after) === JSON.stringify(before);
-    if (await readToken(name).then(isSame, () => false)) throw problem.status === 403 ? beyondOwnToken() : problem;
+    if (await readToken(name).then(isSame, () => false)) throw problem;
     const detail =
       `The node refused the request with status ${problem.status}, but the browser may have sent it twice. ` +
       "The token has changed, or cannot be read.";

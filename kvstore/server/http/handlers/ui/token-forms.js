@@ -1,7 +1,7 @@
 // The dialogs that create, extend, rotate and revoke an access token. Each resolves to a message if it made a change.
 
 import { changeDialog } from "./change-dialog.js";
-import { card, field, h, input, literal, note, p } from "./dom.js";
+import { card, checkbox, field, h, input, literal, note, p } from "./dom.js";
 import { wholeSeconds } from "./format.js";
 import { isAdmin, permittedPrefixes } from "./permissions.js";
 import { addToken, changeToken, expiryMs } from "./token-api.js";
@@ -51,6 +51,7 @@ export function createToken(caller) {
         "No permission includes another.",
         isLimited && [" You can grant them within ", literal(prefixes.join(", ")), "."],
       ),
+      checkbox("Literal prefixes: a * or a space is part of the keys", input({ name: "isLiteral" })),
       lifetimeField(caller, "Leave it empty for the longest lifetime."),
       (!isLimited || caller.offline) &&
         hintedField(
@@ -69,10 +70,11 @@ export function createToken(caller) {
     ifUnknown:
       "The token may have been created, but its secret is lost. If the list shows it as created by you, rotate it " +
       "with a grace period of 0. Otherwise create it again.",
-    send: ({ name = "", allow, expires, offline, rate }) =>
+    send: ({ name = "", allow, isLiteral, expires, offline, rate }) =>
       addToken({
         name,
         allow: allow?.split(/\s*\n\s*/),
+        literal: isLiteral && true,
         expires: expires === "never" ? undefined : expires,
         offline,
         rate: rate?.replace(/^\d+$/, "$&/s"),
