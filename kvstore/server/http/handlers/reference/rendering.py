@@ -32,9 +32,9 @@ _GUIDE_LINK = (
 """Only the Markdown page links to the guide, because nodes do not serve the manual."""
 CONTENT_SECURITY_POLICY = (
     f"default-src 'none'; style-src 'sha256-{b64encode(sha256(_STYLE.encode()).digest()).decode()}'; "
-    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    "script-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-"""The Content-Security-Policy of the node's home page, which allows the page's own style sheet and nothing else."""
+"""The Content-Security-Policy of the node's home page, which allows only its style sheet and the node's scripts."""
 
 
 def markdown_page(document: JsonObject) -> str:

@@ -20,7 +20,7 @@ export function referencePage() {
 }
 
 /** Resolve the links against the home page, and add the proxy's path, which the node cannot know, to the examples. */
-function withBaseUrl(reference) {
+export function withBaseUrl(reference) {
   for (const link of reference.querySelectorAll("a[href]:not([href^='#'])")) link.setAttribute("href", link.href);
   const texts = document.createTreeWalker(reference, NodeFilter.SHOW_TEXT);
   for (let text; (text = texts.nextNode()); ) {
