@@ -202,6 +202,8 @@ class Holder(msgspec.Struct, frozen=True):
     """The seconds that the holder's lease lasts without a renewal."""
     expires_in: float | None = None
     """The seconds until the holder's lease expires unless it is renewed, or None if that is not known."""
+    stuck: bool = False
+    """True if the holder has missed its renewal and keeps a client waiting. Only a node reports this."""
 
 
 class LockInfo(msgspec.Struct, frozen=True):

@@ -20,7 +20,7 @@ from kvstore.cli.common.locks.options import (
 )
 from kvstore.cli.common.locks.requests import LOCK, acquire_lease, fetch_held_lock, format_seconds, renew_or_release
 from kvstore.cli.common.options import KEY, DashArgumentCommand, common_options, option, timed_store_options
-from kvstore.cli.common.terminal.output import show_fields, show_rows
+from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, show_rows
 
 if TYPE_CHECKING:
     from kvstore.values import Holder, LockInfo
@@ -93,7 +93,9 @@ def show_command(options: CliOptions, *, name: str) -> None:
     Also prints the fencing token, the time left on the lease and the number of waiters. Exits with code 3 if the lock
     is free.
     """
-    show_fields(_lock_fields(fetch_held_lock(options, LOCK, name)), options.output)
+    lock = fetch_held_lock(options, LOCK, name)
+    show_fields(_lock_fields(lock), options.output)
+    _note_stuck_holders(lock)
 
 
 @lock_command.command("list", cls=DashArgumentCommand)
@@ -105,6 +107,15 @@ def list_command(options: CliOptions, *, prefix: str) -> None:
     locks = with_store(options, lambda store: store.locks(prefix, timeout_s=options.timeout))
     columns = ("name", "holder", "fence", "lease", "expires_in", "waiters", "permits")
     show_rows("locks", list(map(_lock_fields, locks)), columns, options.output)
+    for lock in locks:
+        _note_stuck_holders(lock)
+
+
+def _note_stuck_holders(lock: LockInfo) -> None:
+    for holder in lock.holders:
+        if holder.stuck:
+            cause = f"{holder.owner} (fence {holder.fence}) holds {lock.name}, and has not renewed its lease on time."
+            note(f"Lock may be stuck: {escape_unprintable(cause)} The next waiter gets the lock when that lease ends.")
 
 
 def _lock_fields(info: LockInfo | Holder) -> dict[str, Any]:
@@ -113,6 +124,8 @@ def _lock_fields(info: LockInfo | Holder) -> dict[str, Any]:
     remaining_s = None if info.expires_in is None else round(info.expires_in, 1)
     fields |= {"lease": format_seconds(info.ttl), "expires_in": remaining_s}
     holders = fields.pop("holders", ())
+    if fields.pop("stuck", False) or any(holder.stuck for holder in holders):
+        fields["stuck"] = True
     if len(holders) == 0 or fields["permits"] == 1:
         return fields
     return {**fields, "holders": [*map(_lock_fields, holders)]}

@@ -20,6 +20,7 @@ from kvstore.api.parsers.durations import duration_text
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.locks import outcomes
 from kvstore.cluster.model.locks.state import LockRequest, token_digest
+from kvstore.cluster.model.locks.stuck import is_overdue, is_stuck
 from kvstore.cluster.model.locks.vote import VoteDecision, VoteOutcome
 from kvstore.errors import KvstoreError, LockLost
 from kvstore.server.auth.permissions import Permission
@@ -88,7 +89,7 @@ class LeaseHandlers:
     """The JSON name of the holder: `owner` for a lock, `leader` for an election."""
     fence_field: str
     """The JSON name of the fencing token: `fence` for a lock, `term` for an election."""
-    describe: Callable[[outcomes.LockStatus], JsonObject]
+    describe: Callable[[outcomes.LockStatus, int], JsonObject]
     """Converts the status of a held lock to JSON."""
     messages: LeaseMessages
 
@@ -146,7 +147,7 @@ class LeaseHandlers:
             raise failure_problem(outcome, "read")
         if not outcome.holders:
             raise Problem("not-held", self.messages.not_held, outcome="none", fence=outcome.fence)
-        return json_response(self.describe(outcome))
+        return json_response(self.describe(outcome, context.service.wall_ms()))
 
     async def list_held(self, context: RequestContext) -> Response:
         """Handle GET /v1/locks: respond with one page of the held locks that the caller may see."""
@@ -160,8 +161,9 @@ class LeaseHandlers:
 
         visible = context.caller.permissions.permitted_ranges(Permission.LOCK, params.prefix.encode())
         locks, next_after = await fetch_permitted_page(visible, params.after.encode(), params.limit, fetch)
-        describe = partial(_describe_lock_in_detail, context.service.wall_ms()) if params.details else self.describe
-        page: JsonObject = {"locks": [describe(lock) for _, lock in locks]}
+        describe = _describe_lock_in_detail if params.details else self.describe
+        now_ms = context.service.wall_ms()
+        page: JsonObject = {"locks": [describe(lock, now_ms) for _, lock in locks]}
         return json_response(page if next_after is None else page | {"next": next_after.decode()})
 
     def _grant_fields(self, name: str, grant: outcomes.LockGranted, **token: str) -> JsonObject:
@@ -204,14 +206,18 @@ def _lease_fields(holder: outcomes.HolderStatus) -> JsonObject:
 # -- locks, and semaphores, which are locks with more than one permit --------------------------------------------------
 
 
-def _describe_lock(lock: outcomes.LockStatus) -> JsonObject:
+def _describe_lock(lock: outcomes.LockStatus, now_ms: int) -> JsonObject:
     first = lock.holders[0]
-    holders = [{"owner": entry.owner, "fence": entry.fence, **_lease_fields(entry)} for entry in lock.holders]
+    holders = [
+        {"owner": entry.owner, "fence": entry.fence, **_lease_fields(entry)}
+        | ({"stuck": True} if is_stuck(lock, entry, now_ms) else {})
+        for entry in lock.holders
+    ]
     fields = {"waiters": lock.waiters, "permits": lock.permits, "holders": holders}
     return {"name": lock.name, "holder": first.owner, "fence": lock.fence, **_lease_fields(first), **fields}
 
 
-def _describe_lock_in_detail(now_ms: int, lock: outcomes.LockStatus) -> JsonObject:
+def _describe_lock_in_detail(lock: outcomes.LockStatus, now_ms: int) -> JsonObject:
     """Describe a lock together with its waiters, and say how long each client has held it or waited.
 
     `held_for` is estimated from the fencing token, which is normally the Unix time in milliseconds at which the lock
@@ -221,9 +227,9 @@ def _describe_lock_in_detail(now_ms: int, lock: outcomes.LockStatus) -> JsonObje
     def seconds_since(then_ms: int) -> float:
         return round(max(0, now_ms - then_ms) / 1000, 1)
 
-    fields = _describe_lock(lock)
+    fields = _describe_lock(lock, now_ms)
     for holder_fields, holder in zip(fields["holders"], lock.holders, strict=True):
-        holder_fields.update(held_for=seconds_since(holder.fence), renewals=holder.renewals)
+        holder_fields.update(held_for=seconds_since(holder.fence), renewals=holder.renewals, overdue=is_overdue(holder))
     waiting = [
         {"owner": entry.owner, "node": entry.node, "waited": seconds_since(entry.since_ms)} for entry in lock.waiting
     ]
@@ -248,7 +254,7 @@ async def break_lock(context: RequestContext) -> Response:
 # -- leader elections --------------------------------------------------------------------------------------------------
 
 
-def _describe_leader(lock: outcomes.LockStatus) -> JsonObject:
+def _describe_leader(lock: outcomes.LockStatus, _now_ms: int) -> JsonObject:
     if lock.permits > 1:
         detail = f"No leader: this name is in use as a semaphore with {lock.permits} permits, not as an election."
         raise Problem("not-held", detail, outcome="none", permits=lock.permits)

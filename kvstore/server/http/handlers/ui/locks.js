@@ -8,12 +8,6 @@ import { live } from "./live.js";
 import { may, maySome, outsideNote, permittedPrefixes } from "./permissions.js";
 import { isSorted, sortableTable, sorted } from "./sorting.js";
 
-/** A lock is reported as stuck only after a client has waited this long for the same holders. */
-const STUCK_S = 5;
-/** Clients renew after a third of the lease. With less than this fraction left, a renewal is overdue. */
-const OVERDUE_SHARE = 0.4;
-/** With a lease this long, a dead holder would look healthy for minutes, so it must have renewed at least once. */
-const LONG_LEASE_S = 300;
 const FETCHED_MAX = 10_000;
 const SHOWN_MAX = 100;
 const FINDINGS_MAX = 3;
@@ -33,14 +27,7 @@ function blockedSeconds({ waiters, waiting, holders }) {
   return waiters ? Math.min(waiting[0]?.waited ?? Infinity, ...holders.map((holder) => holder.held_for)) : -1;
 }
 
-/** Return true if a holder may be dead. A leader that renews on time is healthy, however long its standbys wait. */
-function mayBeDead({ lease, expires_in, renewals }) {
-  const leaseSeconds = parseSeconds(lease);
-  const isOverdue = expires_in !== null && expires_in < leaseSeconds * OVERDUE_SHARE;
-  return isOverdue || (!renewals && leaseSeconds >= LONG_LEASE_S);
-}
-
-const isStuck = (lock) => blockedSeconds(lock) >= STUCK_S && lock.holders.some(mayBeDead);
+const isStuck = (lock) => lock.holders.some((holder) => holder.stuck);
 const areWaitersUnknown = (lock) => lock.expires_in === null;
 
 /** Fetch the locks that are held, with the most likely stuck ones first, and a sentence that gives their number. */
@@ -66,19 +53,25 @@ export async function lockFindings() {
   const contended = locks.filter((lock) => lock.waiters);
   const highlighted = contended.length ? (stuck.length ? stuck : contended).slice(0, FINDINGS_MAX) : locks.slice(0, 1);
   const body = [highlighted.map(finding), note(summary), p(link("locks", {}, "Show holders and waiters"))];
-  if (stuck.length) return card("bad", `${count(stuck.length, "lock")} may be stuck`, body);
+  if (stuck.length) {
+    return card("warn", [`${count(stuck.length, "lock")} may be stuck `, badge("warn", "warning")], body);
+  }
   if (locks.some(areWaitersUnknown)) return card("", "The waiters of some locks are unknown", body);
   if (contended.length) return card("good", `Clients are waiting for ${count(contended.length, "lock")}`, body);
   return card("good", "No client is waiting for a lock", body);
 }
 
-function finding({ name, holders: [holder], waiting: [first], waiters }) {
+function finding({ name, holders, waiting: [first], waiters }) {
+  const stuck = holders.filter((each) => each.stuck);
+  const holder = stuck[0] ?? holders[0];
   const others = waiters > 1 && ` and ${number(waiters - 1)} more`;
   const waiterNames = first ? [literal(first.owner), others] : number(waiters);
   return p(
     link("locks", { prefix: name }, literal(name)),
     [" has been held by ", literal(holder.owner), ` for ${duration(holder.held_for)}.`],
-    holder.renewals > 0 && !mayBeDead(holder) && " The holder renews its lease on time.",
+    holder.stuck && " The holder has not renewed its lease on time.",
+    stuck.length > 1 && ` The same is true of ${count(stuck.length - 1, "other holder")}.`,
+    holder.renewals > 0 && holder.overdue === false && " The holder renews its lease on time.",
     waiters > 0 && [" Waiting: ", waiterNames, "."],
   );
 }
@@ -111,7 +104,7 @@ export function locksPage({ prefix = "" }, caller) {
         !isComplete && " The order covers only the loaded locks, so enter a prefix to narrow the list.",
       ),
       rows.length > 0 && sortableTable("locks", columns, rows, keys, () => list.redraw()),
-      shown.some(({ lock }) => isStuck(lock)) &&
+      shown.some(({ holder }) => holder.stuck) &&
         note("A stuck holder has not renewed its lease. The next waiter gets the lock when that lease ends."),
     ];
   };
@@ -135,7 +128,7 @@ function holderCells({ lock, holder }, isFirst) {
   const left = secondsLeft(holder);
   return [
     [
-      p(literal(lock.name), " ", isStuck(lock) && badge("bad", "may be stuck")),
+      p(literal(lock.name), " ", holder.stuck && badge("warn", "may be stuck")),
       lock.permits > 1 && note(`${lock.holders.length} of ${lock.permits} permits are taken.`),
     ],
     literal(holder.owner),
