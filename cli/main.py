@@ -28,7 +28,8 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of, not_on_windows
     from kvstore.cli.common.global_options import CliOptions
     from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT, OUTPUT_HELP, credentials_options, file_option, option
-    from kvstore.cli.common.terminal.output import OutputFailed, note, prepare_streams, sync_stdout
+    from kvstore.cli.common.terminal.error_output import error_line, report_error, wants_json_errors
+    from kvstore.cli.common.terminal.output import OutputFailed, prepare_streams, sync_stdout
     from kvstore.cli.summaries import SUMMARIES, SUMMARIES_BY_HEADING
     from kvstore.errors import KvstoreError
     from kvstore.output_files import NotSynced
@@ -189,6 +190,7 @@ def main() -> int:
     """
     gc.set_threshold(GC_THRESHOLD)
     prepare_streams()
+    signals.state.format_interruption = lambda detail, exit_code: error_line(detail, exit_code, "interrupted")
     signals.install_signal_handlers()
     signals.reset_inherited_signals()
     exit_code = run()
@@ -207,27 +209,28 @@ def run() -> int:
     except KeyboardInterrupt, click.Abort:
         return signals.report_interruption()
     except click.ClickException as error:
+        if wants_json_errors():
+            return report_error(error.format_message(), error.exit_code)
         error.show()
         return error.exit_code
     except (ToolFailed, NotSynced) as error:
-        _print_error(str(error))
-        return error.code if isinstance(error, CommandFailed) else ExitCode.UNEXPECTED
+        exit_code = error.code if isinstance(error, CommandFailed) else ExitCode.UNEXPECTED
+        cause = error.__cause__
+        return report_error(str(error), exit_code, cause.code if isinstance(cause, KvstoreError) else "")
     except KvstoreError as error:
-        _print_error(describe_error(error).rstrip("."), advice_for(error))
-        return exit_code_of(error)
+        detail = _join(describe_error(error).rstrip("."), advice_for(error))
+        return report_error(detail, exit_code_of(error), error.code, status=error.status)
     except OutputFailed as error:
         if error.reader_is_gone:  # For example, `kvstore list | head`.
             return ExitCode.READER_GONE
-        _print_error(str(error), signals.state.change_status)
-        return ExitCode.UNEXPECTED
+        return report_error(_join(str(error), signals.state.change_status), ExitCode.UNEXPECTED)
     except Exception as error:
         if os.environ.get("KVSTORE_DEBUG"):
             traceback.print_exc()
         message = f"Unexpected {type(error).__name__}: {error} (set KVSTORE_DEBUG=1 to see a traceback)"
-        _print_error(message, signals.state.change_status)
-        return ExitCode.UNEXPECTED
+        return report_error(_join(message, signals.state.change_status), ExitCode.UNEXPECTED)
     return result if isinstance(result, int) else ExitCode.DONE
 
 
-def _print_error(*parts: str) -> None:
-    note("kvstore: " + "; ".join(filter(None, parts)))
+def _join(*parts: str) -> str:
+    return "; ".join(filter(None, parts))

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Awaitable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 
 TYPE_CHECKING = False
@@ -52,6 +52,8 @@ class _SignalState:
 
         It is empty if no write has started.
         """
+        self.format_interruption: Callable[[str, int], str] = lambda detail, exit_code: detail
+        """Formats a message and its exit code like other errors. cli/main.py sets it before any write can start."""
 
 
 state = _SignalState()
@@ -140,8 +142,9 @@ def report_interruption() -> int:
     """Tell the user what happened to the write, if any, that a signal interrupted, and return the exit code."""
     if state.change_status:
         signal_name = signal.Signals(state.exit_code - 128).name
+        line = state.format_interruption(f"interrupted by {signal_name}; {state.change_status}", state.exit_code)
         with suppress(OSError):
-            os.write(2, f"kvstore: interrupted by {signal_name}; {state.change_status}\n".encode())
+            os.write(2, f"{line}\n".encode())
     return state.exit_code
 
 

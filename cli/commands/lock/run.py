@@ -30,6 +30,7 @@ from kvstore.cli.common.processes.child_process import (
     intercept_signals,
     require_command_exists,
 )
+from kvstore.cli.common.terminal.error_output import report_error
 from kvstore.cli.common.terminal.output import escape_unprintable, note
 from kvstore.errors import KvstoreError, LockHeld, LockLost, NotAllowed
 
@@ -83,8 +84,7 @@ def run_command(options: CliOptions, /, *, command: tuple[str, ...], owner: str 
         require_command_exists(command[0])
         return asyncio.run(lock_run.run())
     except CannotStart as error:
-        note(f"kvstore: {error}")
-        return error.exit_code
+        return report_error(str(error), error.exit_code, "cannot-start")
     except asyncio.CancelledError:
         return 128 + (lock_run.interrupted_by or signal.SIGINT)
 
