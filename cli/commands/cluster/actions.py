@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from kvstore.api.paths import ABORT, CLUSTER, COMMIT, PLAN, PROGRESS, RECOVER
 from kvstore.backends.cluster.nodes import Nodes
+from kvstore.cli.commands.cluster.candidates import wait_for_candidates
 from kvstore.cli.commands.cluster.render import show_loss, show_plan, show_progress, show_staged
 from kvstore.cli.commands.cluster.requests import MembershipClient
 from kvstore.cli.commands.cluster.wait import wait_for_change
 from kvstore.cli.common import signals
 from kvstore.cli.common.admin.membership_progress import is_in_progress
-from kvstore.cli.common.errors import CommandFailed, ExitCode
+from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
 from kvstore.cli.common.terminal.output import note
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeProgress, DataLoss, describe_running_members
 from kvstore.errors import ConditionFailed, KvstoreError, NotAllowed, OutcomeUnknown
+from kvstore.tools.errors import describe_error, without_outcome
 
 UNKNOWN_OUTCOME_TIMEOUT_S = 60.0
 """How long a request with an unknown outcome is retried before the command gives up."""
@@ -36,9 +38,27 @@ class ClusterActions:
         self._output = output
 
     async def stage(self, step: str, **fields: object) -> None:
-        """Add one action, such as "join" or "leave", to the membership change that is being prepared."""
+        """Add one action, such as "leave", to the membership change that is being prepared."""
+        show_staged(await self._stage(step, **fields), self._output)
+
+    async def join(self, names: Sequence[str], wait_s: float) -> None:
+        """Wait until all the named nodes have asked to join, and then stage a step for each."""
+        members = await wait_for_candidates(self._client, names, wait_s)
+        # The cluster refuses the name of a member, and must do so before any other step is staged.
+        first, *others = sorted(dict.fromkeys(names), key=lambda name: name not in members)
+        plan = await self._stage("join", name=first)
+        for name in others:
+            try:
+                plan = await self._stage("join", name=name)
+            except KvstoreError as error:
+                cause = without_outcome(describe_error(error))
+                message = f"{cause}. The command stopped at `join {name}`, after staging: {', '.join(plan.steps)}."
+                raise CommandFailed(f"{message} It is safe to repeat.", exit_code_of(error)) from error
+        show_staged(plan, self._output)
+
+    async def _stage(self, step: str, **fields: object) -> ChangePlan:
         staging = _retry_until_known(lambda: self._client.post(f"{CLUSTER}/{step}", ChangePlan, **fields))
-        show_staged(await signals.track_change("staging the step", staging), self._output)
+        return await signals.track_change("staging the step", staging)
 
     async def plan(self) -> None:
         """Show what the prepared membership change would do, or the progress of a membership change that is running."""

@@ -10,7 +10,7 @@ import click
 from kvstore.api.parsers.addresses import parse_address, parse_name
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DashArgumentCommand, ParsedType, common_options, option
+from kvstore.cli.common.options import DURATION, DashArgumentCommand, ParsedType, common_options, option
 
 if TYPE_CHECKING:
     from kvstore.cli.commands.cluster.actions import ClusterActions
@@ -75,13 +75,21 @@ def cluster_command() -> None:
 
 
 @cluster_command.command("join")
-@click.argument("name", type=NAME)
-def join(name: str) -> None:
-    """Stage adding the node NAME to the cluster.
+@click.argument("names", type=NAME, nargs=-1, required=True, metavar="NAME...")
+@click.option(
+    "--wait",
+    type=DURATION,
+    default="3s",
+    show_default=True,
+    help="How long to wait for the nodes to start and contact the cluster. This option has no environment variable.",
+)
+def join(names: tuple[str, ...], wait: float) -> None:
+    """Stage adding the named nodes to the cluster.
 
-    Start the new node with `kvstore serve --join` first.
+    Start each new node with `kvstore serve --join`. If one of them has not contacted the cluster when the wait ends,
+    nothing is staged.
     """
-    _stage("join", name=name)
+    _run(lambda actions: actions.join(names, wait))
 
 
 @cluster_command.command("leave")

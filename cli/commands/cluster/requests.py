@@ -75,6 +75,10 @@ class MembershipClient:
         await self._refresh()
         return all(overview.epoch >= epoch for overview in self._overviews.values() if overview.is_member)
 
+    async def fetch_overviews(self) -> list[ClusterOverview]:
+        """Return the views of the most up-to-date nodes, best first. Raises KvstoreError or CommandFailed."""
+        return [self._overviews[address] for address in await self._best_addresses()]
+
     async def find_running(self, names: Collection[str]) -> list[str]:
         """Return those of the named members that respond to this machine. Call this after a successful request."""
         members = [overview for overview in self._overviews.values() if overview.is_member]
