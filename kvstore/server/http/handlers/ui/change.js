@@ -1,6 +1,7 @@
 // Shows a membership change. Administrators see its progress, and other callers see only how many partitions move.
 
 import { get } from "./api.js";
+import { readCluster } from "./cluster.js";
 import { badge, card, h, note, p } from "./dom.js";
 import { count, percent, size } from "./format.js";
 import { isAdmin } from "./permissions.js";
@@ -26,7 +27,7 @@ export async function latestChange(caller) {
 }
 
 async function summaryCard() {
-  const { moving } = await get("/v1/cluster");
+  const { moving } = await readCluster();
   const body = p(`Moving ${count(moving.length, "partition")}.`);
   return moving.length > 0 && card("warn", "Membership change in progress", body);
 }

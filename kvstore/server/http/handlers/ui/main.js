@@ -1,6 +1,7 @@
 // The console's entry point. It signs the user in and shows the page that the URL fragment names.
 
 import { cancelReads, get, token } from "./api.js";
+import { forgetNode, readStatus } from "./cluster.js";
 import { deleteFolderPage } from "./delete-folder.js";
 import { closeDialogs } from "./dialog.js";
 import { card, code, field, form, h, input, link, note, p } from "./dom.js";
@@ -48,7 +49,6 @@ const PAGES = {
 
 const main = document.querySelector("main");
 const tabs = document.querySelectorAll("nav a");
-const connectionInfo = document.getElementById("where");
 const signOut = document.getElementById("sign-out");
 const pause = document.getElementById("paused").closest("label");
 let caller = null;
@@ -76,6 +76,7 @@ function showPage() {
   const { title, draw, isOffered, tab = known } = PAGES[known];
   for (const each of tabs) each.ariaCurrent = each.hash === `#${tab}` ? "page" : null;
   cancelReads();
+  forgetNode();
   const parameters = Object.fromEntries(new URLSearchParams(query));
   show(title, isOffered?.(caller, parameters) === false ? notOffered() : draw(parameters, caller));
 }
@@ -128,12 +129,12 @@ function askForToken() {
 async function start() {
   try {
     const identity = await get("/v1/whoami");
-    const cluster = await get("/v1/cluster");
+    const cluster = await readStatus();
     caller = identity;
     hasUser = true;
     for (const tab of tabs) tab.hidden = PAGES[tab.hash.slice(1)].isOffered?.(caller) === false;
-    const signedInAs = identity.name ? `, signed in as ${identity.name}` : "";
-    connectionInfo.textContent = `cluster ${cluster.cluster_name}, node ${cluster.node}${signedInAs}`;
+    document.getElementById("cluster").textContent = `cluster ${cluster.cluster_name}`;
+    document.getElementById("user").textContent = identity.name ? `, signed in as ${identity.name}` : "";
     showPage();
   } catch (problem) {
     if (problem.status === 401) return;

@@ -1,6 +1,7 @@
 // Shows the members and their health. The server decides which members are slow, and reports them in /v1/stats.
 
 import { get, shared } from "./api.js";
+import { readCluster } from "./cluster.js";
 import { badge, bar, h, note, p, table } from "./dom.js";
 import { count, duration, millis, number, percent, size } from "./format.js";
 
@@ -16,7 +17,7 @@ const SCALE_MS_MIN = 50;
 
 /** Fetch the cluster, and add `figures` (statistics) and `slow` to each member. */
 export const fetchCluster = shared(async () => {
-  const [cluster, stats] = await Promise.all([get("/v1/cluster"), get("/v1/stats")]);
+  const [cluster, stats] = await Promise.all([readCluster(), get("/v1/stats")]);
   for (const member of cluster.members) {
     member.figures = stats.members.find((entry) => entry.name === member.name)?.figures;
     member.slow = stats.slow.filter((finding) => finding.member === member.name);

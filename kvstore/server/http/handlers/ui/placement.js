@@ -2,6 +2,7 @@
 
 import { get } from "./api.js";
 import { latestChange } from "./change.js";
+import { readCluster } from "./cluster.js";
 import { field, form, h, heading, input, note, pageUrl, table } from "./dom.js";
 import { count } from "./format.js";
 import { live } from "./live.js";
@@ -29,7 +30,7 @@ function roleOf(name, { replicas, preference = replicas, arriving }) {
 }
 
 async function partitionMap() {
-  const [{ members, n }, { partitions }] = await Promise.all([get("/v1/cluster"), get("/v1/cluster/homes")]);
+  const [{ members, n }, { partitions }] = await Promise.all([readCluster(), get("/v1/cluster/homes")]);
   if (!partitions.length) return note("This node is not a member of a cluster yet, so it stores no partitions.");
   const row = (member) => {
     const roles = partitions.map((partition) => roleOf(member.name, partition));

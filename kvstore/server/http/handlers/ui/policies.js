@@ -1,8 +1,8 @@
 // The page that lists the policies, with the usage of their quotas.
 
-import { get } from "./api.js";
 import { isReachable } from "./availability.js";
 import { exclusive } from "./dialog.js";
+import { readCluster } from "./cluster.js";
 import { badge, bar, button, card, destructiveButton, field, form, h, input, note, p, pageUrl, row } from "./dom.js";
 import { number, parseSeconds, size } from "./format.js";
 import { live } from "./live.js";
@@ -80,7 +80,7 @@ export function policiesPage({ prefix = "" }, caller) {
         : note(prefix ? "No policy matches the filter." : "The prefixes that you administer have no policies."),
     ];
   };
-  const list = live("Policies", () => Promise.all([readPolicies(), get("/v1/cluster"), fetchProblems()]), { draw });
+  const list = live("Policies", () => Promise.all([readPolicies(), readCluster(), fetchProblems()]), { draw });
   const filter = input({ value: prefix });
   const search = () => (location.hash = pageUrl("policies", { prefix: filter.value }));
   return [form(search, field("Starts with", filter), h("button", {}, "Filter")), result, list];

@@ -1,0 +1,22 @@
+// Reads the cluster's status, and names its source in the header. A proxy can choose another node at any time.
+
+import { get, Problem } from "./api.js";
+
+const nodeName = document.getElementById("node");
+
+/** Take the node's name out of the header, as the next page may not read the status. */
+export const forgetNode = () => nodeName.replaceChildren();
+
+/** Return the response of /v1/cluster, whether or not the node is still a member. */
+export async function readStatus(query) {
+  const status = await get("/v1/cluster", query);
+  nodeName.textContent = `, node ${status.node}`;
+  return status;
+}
+
+/** Return the response of /v1/cluster. Throws Problem for a removed node, to which all members seem to be down. */
+export async function readCluster() {
+  const status = await readStatus();
+  if (!status.removed) return status;
+  throw new Problem(503, `This node was removed: ${status.node} is no longer a member. Open the console of a member.`);
+}
