@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from kvstore.cluster.model.usage import Amount
+
 
 class StoreProblem(Struct, frozen=True, omit_defaults=True):
     kind: str
@@ -30,6 +32,14 @@ class DroppedKey(Struct, frozen=True):
     dropped_ms: int
 
 
+class StagedSteps(Struct, frozen=True):
+    """The staged membership steps that one member has accepted. The highest epoch and ballot mark the newest."""
+
+    epoch: int
+    ballot: int
+    steps: list[str]
+
+
 class MemberReport(Struct, frozen=True):
     """What only one member knows. The node that collects the reports filters keys, prefixes and tokens by caller."""
 
@@ -42,3 +52,6 @@ class MemberReport(Struct, frozen=True):
     dropped: list[DroppedKey] = []
     last_backup_ms: int = 0
     requires_token: bool = False
+    stored: Amount | None = None
+    """The member's keys and their bytes, or None until it has counted them."""
+    staged: StagedSteps | None = None

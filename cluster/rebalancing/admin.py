@@ -59,6 +59,7 @@ class MembershipAdmin:
     def __init__(self, services: NodeServices, register: TopologyRegister, rebalancer: Rebalancer) -> None:
         self._services = services
         self._register = register
+        self.accepted_steps = register.accepted_steps
         self._rebalancer = rebalancer
         self._now_s = services.context.clock.monotonic_s
         self._candidate_seen_s: dict[Member, float] = {}

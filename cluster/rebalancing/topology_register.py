@@ -24,6 +24,7 @@ from kvstore.cluster.membership.steps import MembershipStep
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import READ_BACK, Compute, ReadBack
 from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.model.problems import StagedSteps
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
@@ -99,6 +100,12 @@ class TopologyRegister:
     def has_undecided_topology(self) -> bool:
         """Return True if this member has accepted a next topology, but does not know whether it was chosen."""
         return _value_of(self.state.record).following is not None
+
+    def accepted_steps(self) -> StagedSteps:
+        """Return the staged steps that this member has accepted, without asking the other members."""
+        record = self.state.record
+        steps = list(map(str, _value_of(record).staged))
+        return StagedSteps(self._services.topology().epoch, NONE if record is None else record.ballot, steps)
 
     def handle(self, message: TopologyRequest, respond: Respond, token: int) -> None:
         """Handle a Paxos read, prepare or accept for the next topology, and reply once the result is on disk."""

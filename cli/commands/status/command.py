@@ -13,12 +13,12 @@ import msgspec
 from kvstore.api.paths import PROGRESS
 from kvstore.cli.commands.status.problems import ProblemList, fetch_problems, print_problems, read_store_problems
 from kvstore.cli.common.admin.client import AdminClient, DiscoveredNodes, NodeStatus, all_failed_error
-from kvstore.cli.common.admin.membership_progress import describe_change, is_in_progress
+from kvstore.cli.common.admin.membership_progress import describe_change, format_size, is_in_progress
 from kvstore.cli.common.admin.overview import ClusterOverview, ConvergenceOverview
 from kvstore.cli.common.connect import with_nodes, with_store
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import common_options
-from kvstore.cli.common.terminal.output import Row, note, show_rows
+from kvstore.cli.common.terminal.output import Row, note, show_rows, wants_json
 from kvstore.cluster.rebalancing.outcomes import ChangeProgress
 from kvstore.errors import KvstoreError
 from kvstore.server.problems.kinds import as_text
@@ -26,8 +26,8 @@ from kvstore.server.problems.kinds import as_text
 if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes
 
-_COLUMNS = ("name", "state", "zone", "http", "epoch", "in_sync", "hints", "compared")
-_RARE_COLUMNS = {"oldest_hint": "0 s", "superseded": "0", "quarantined": "0"}
+_COLUMNS = ("name", "state", "zone", "http", "keys", "size", "in_sync", "compared")
+_RARE_COLUMNS = {"hints": "0", "oldest_hint": "0 s", "superseded": "0", "quarantined": "0"}
 """The columns that the table shows only if some member's value is not the usual one."""
 _CLUSTER_FIELDS = ("cluster_name", "cluster_id", "epoch", "n", "partitions", "moving")
 """The fields of a node's `GET /v1/cluster` response that `kvstore status` copies unchanged into its JSON output."""
@@ -38,6 +38,9 @@ _CLUSTER_FIELDS = ("cluster_name", "cluster_id", "epoch", "n", "partitions", "mo
 @click.pass_obj
 def status_command(options: CliOptions) -> None:
     """Show the members of the cluster and their state.
+
+    `keys` and `size` cover the keys that each member stores, with their values. A member counts them in the background,
+    so they lag by seconds, or by minutes with a million keys. Staged membership steps go to stderr.
 
     Each member is queried directly, unless an endpoint is a proxy's address with a path. A member that this client does
     not reach is shown as its peers see it. Problems, such as a member that is down, a failing disk or a full quota, go
@@ -62,12 +65,18 @@ def status_command(options: CliOptions) -> None:
     links = max([[], *reports], key=len)
     if change is not None:
         note(describe_change(change))
+    elif found.staged:
+        steps = ", ".join(found.staged)
+        note(f"Staged: {steps}. Review with `kvstore cluster plan`, and start with `kvstore cluster commit`.")
     rows = [
         _row(member, members.get(member["name"]), seen_by_peers.get(member["name"]))
+        | _stored_fields(found.stored.get(member["name"]))
         for member in newest.raw["members"]
         if newest.epoch
     ]
     rare_columns = [name for name, usual in _RARE_COLUMNS.items() if any(row.get(name, usual) != usual for row in rows)]
+    if any(row["epoch"] not in (None, newest.epoch) for row in rows):
+        rare_columns.insert(0, "epoch")
     show_rows(
         "members",
         rows,
@@ -78,9 +87,12 @@ def status_command(options: CliOptions) -> None:
         broken_links=links,
         candidates=list(candidates.values()),
         change=msgspec.to_builtins(change),
+        staged=found.staged,
         problems=msgspec.to_builtins(found.problems),
         promoted=found.promoted,
     )
+    if rows and not wants_json(options.output):
+        print(f"\nReplicas per key: N = {newest.replica_count}. Epoch: {newest.epoch}.")
 
 
 def _print_store_problems(options: CliOptions) -> None:
@@ -172,6 +184,12 @@ def _row(member: Mapping[str, Any], status: NodeStatus | None, peer_report: Row 
         reasons = "; ".join(peer_report.get("unfit", ()))
         row |= {**peer_report, "ready": f"no: {reasons}" if reasons else "healthy according to peers"}
     return row
+
+
+def _stored_fields(stored: Mapping[str, int] | None) -> dict[str, Any]:
+    if stored is None:
+        return dict.fromkeys(("keys", "bytes", "size"))
+    return {**stored, "size": format_size(stored["bytes"])}
 
 
 def _convergence_fields(overview: ClusterOverview) -> dict[str, Any]:

@@ -35,6 +35,9 @@ class ProblemList(msgspec.Struct):
     problems: list[StoreProblem]
     promoted: bool | None = None
     reported_by: list[str] = []
+    stored: dict[str, dict[str, int]] = {}
+    """The number of `keys` and their `bytes`, by member name."""
+    staged: list[str] | None = None
 
 
 def print_problems(problems: Iterable[StoreProblem]) -> None:
@@ -56,6 +59,8 @@ async def fetch_problems(nodes: Nodes, discovered: DiscoveredNodes, members: Seq
     for status, own in zip(others, await asyncio.gather(*(_fetch_list(nodes, each) for each in others)), strict=True):
         found.problems += local_problems(status.overview.raw)
         if own is not None:
+            found.stored = own.stored | found.stored
+            found.staged = own.staged if found.staged is None else found.staged
             # A cut-off member has an outdated view of everything that the members share.
             is_current = own.promoted is not None and not found.reported_by
             found.problems += [each for each in own.problems if is_current or _is_local(each, status.overview.node)]
@@ -64,7 +69,8 @@ async def fetch_problems(nodes: Nodes, discovered: DiscoveredNodes, members: Seq
     if open_nodes and (requires_token or any(failure.is_permission_denied for failure in discovered.failures)):
         found.problems.append(mixed_authentication(open_nodes))
     responding = {status.overview.node for status in members}
-    return ProblemList(by_severity(_reword_if_running(each, responding) for each in found.problems), found.promoted)
+    found.problems = by_severity(_reword_if_running(each, responding) for each in found.problems)
+    return found
 
 
 def _reword_if_running(problem: StoreProblem, responding: Container[str]) -> StoreProblem:

@@ -11,6 +11,7 @@ from kvstore.cluster.identity.survey import ClusterSurvey
 from kvstore.cluster.membership.epochs import surviving_replicas
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.problems import MemberReport, StoreProblem
+from kvstore.cluster.model.usage import KEYS
 from kvstore.cluster.node import ClusterNode
 from kvstore.server.config.settings import NodeConfig
 from kvstore.server.http.handlers.admin.status import describe_cluster
@@ -48,6 +49,8 @@ def report_problems(config: NodeConfig, node: NodeParts, http: HttpService, surv
         dropped=cluster.outbox.delivery.dropped.recent(cluster.ballots.now_ms()),
         last_backup_ms=cluster.preimages.saved_ms,
         requires_token=http.access is not None,
+        stored=node.stored.kinds.get(KEYS),
+        staged=cluster.admin.accepted_steps(),
     )
 
 
