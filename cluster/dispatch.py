@@ -66,7 +66,7 @@ from kvstore.cluster.protocol.messages.snapshots import (
     ReadSnapshot,
     ReadSnapshotRange,
 )
-from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
+from kvstore.cluster.protocol.messages.stats import HotKeysReply, ReadHotKeys, StatsReply, StatsRequest
 from kvstore.cluster.protocol.messages.traces import FetchSpans
 from kvstore.cluster.protocol.messages.usage import ReadRowSizes
 from kvstore.cluster.protocol.messages.watches import ListExpiringKeys, ReadChangeLog, ReadWatchProgress
@@ -99,6 +99,7 @@ class RequestDispatcher:
         self.collect_stats: Callable[[bool], Awaitable[StatsSample]] | None = None
         """Returns this node's statistics for a peer, with its recent traffic if the argument is True."""
         self.report_problems: Callable[[], MemberReport | None] = lambda: None
+        self.find_hot_keys: Callable[[ReadHotKeys], HotKeysReply] = lambda request: HotKeysReply([], [])
         relays = RelayHandler(
             node.node_id,
             node.relays,
@@ -140,6 +141,7 @@ class RequestDispatcher:
             (ReadQuotaUsage, _inline(node.quotas.handle)),
             (ForgetReads, _inline(node.router.bounded_reads.handle)),
             (StatsRequest, self._in_task(self._send_stats, "send statistics")),
+            (ReadHotKeys, _inline(lambda request: self.find_hot_keys(request))),  # noqa: PLW0108 - it is set later
             (ReadRowSizes, self._in_task(partial(serve_row_sizes, node.services, node.traffic), "send row sizes")),
             (FetchSpans, self._in_task(node.tracer.handle, "send trace spans")),
         ]

@@ -30,7 +30,7 @@ from kvstore.cluster.protocol.messages.rebalancing import RebalancingReply, Reba
 from kvstore.cluster.protocol.messages.relays import Relay, RelayedReply, RelayFailed
 from kvstore.cluster.protocol.messages.repair import Inventory, RaisePromise, RepairReply, RepairRequest
 from kvstore.cluster.protocol.messages.snapshots import SnapshotReply, SnapshotRequest
-from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
+from kvstore.cluster.protocol.messages.stats import HotKeysReply, ReadHotKeys, StatsReply, StatsRequest
 from kvstore.cluster.protocol.messages.traces import FetchSpans, FetchSpansReply
 from kvstore.cluster.protocol.messages.usage import ReadRowSizes, RowSizesReply
 from kvstore.cluster.protocol.messages.watches import (
@@ -384,6 +384,7 @@ PeerRequest = (
     | Heartbeat
     | IsTxnRunning
     | StatsRequest
+    | ReadHotKeys
     | InspectOutbox
     | FindChanges
     | ReadRowSizes
@@ -421,6 +422,7 @@ PeerReply = (
     | HeartbeatReply
     | TxnRunningReply
     | StatsReply
+    | HotKeysReply
     | OutboxSummary
     | ChangesFound
     | RowSizesReply
@@ -473,4 +475,4 @@ def is_safe_with_bad_clock(request: PeerRequest) -> bool:
     kind = type(request.request if type(request) is UnderEpoch else request)
     if kind is Forward:
         return type(request.change) is ReadBack  # type: ignore[union-attr]
-    return kind in (Heartbeat, ReadRecord, DigestRead, Scan, ReadRange, ReadRowSizes, StatsRequest, Relay)
+    return kind in (Heartbeat, ReadRecord, DigestRead, Scan, ReadRange, ReadRowSizes, StatsRequest, ReadHotKeys, Relay)

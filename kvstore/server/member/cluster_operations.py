@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal
 
+from kvstore.api.bodies.hot_keys import HotKeysReport
 from kvstore.api.bodies.stats_report import StatsReport
 from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
 from kvstore.cluster.coordination.reading.row_sizes import RowSizeReader
@@ -27,9 +28,11 @@ from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.watching.events import WatchUnavailable
 from kvstore.cluster.watching.service import WatchService
+from kvstore.server.auth.permissions import PermissionSet
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.member.token_store import NodeTokenStore
 from kvstore.server.stats.collector import collect_cluster_stats
+from kvstore.server.stats.hot_keys import collect_hot_keys
 
 STILL_FORMING = "the cluster is still starting: not all initial members have reported their zones"
 """The reason for rejecting requests before a new cluster has agreed on its first topology."""
@@ -195,6 +198,11 @@ class ClusterOperations:
     async def stats(self, *, with_traffic: bool = False) -> StatsReport:
         """Collect recent statistics from all members, and report which members are slow."""
         return (await self._collect_stats(StatsRequest(with_traffic)))[0]
+
+    async def hot_keys(self, permissions: PermissionSet) -> HotKeysReport:
+        """Collect the busiest keys and prefixes that a caller with these permissions may read."""
+        members = self._state.topology().members
+        return await collect_hot_keys(self._config.name, members, self._cluster.context, permissions)
 
     async def member_reports(self) -> tuple[StatsReport, dict[str, MemberReport]]:
         """Collect the statistics, and each member's report of its problems by member name."""

@@ -51,6 +51,7 @@ from kvstore.server.node.metrics import NodeParts, register_node_metrics
 from kvstore.server.node.prerequisites import ListenAddresses
 from kvstore.server.node.problem_report import report_problems
 from kvstore.server.stats.disk_timing import CommitTimer
+from kvstore.server.stats.hot_keys import find_hot_keys
 from kvstore.server.stats.node_stats import NodeStats
 from kvstore.server.stats.stored_data import StoredData
 from kvstore.server.tls.files import HTTP, PEER
@@ -259,6 +260,7 @@ class Node:
         stats = NodeStats(cluster, self._commit_timer, self._metrics, self._config.data)
         cluster.heartbeats.on_round_trip = stats.record_round_trip
         cluster.dispatcher.collect_stats = stats.sample
+        cluster.dispatcher.find_hot_keys = partial(find_hot_keys, self._http.service.key_sample)
         cluster.sickness_monitor.on_sample = stats.record_loop_lag
         stored = StoredData(cluster)
         cluster.tasks.spawn(stored.run(), "count the stored data")

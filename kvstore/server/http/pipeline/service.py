@@ -22,6 +22,7 @@ from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import Metrics
 from kvstore.server.problems.collector import ProblemCollector
 from kvstore.server.problems.presentation import ProblemPresenter
+from kvstore.server.stats.key_sample import KeySample
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +52,7 @@ class HttpService:
     change_ids: ChangeIds
     problems: ProblemCollector
     problem_presenter: ProblemPresenter
+    key_sample: KeySample = field(default_factory=KeySample)
 
     async def read_strongly(self, key: bytes, timeout_s: float) -> object:
         """Read a key from a majority of its replicas. Return a ReadOk, or else the failure."""

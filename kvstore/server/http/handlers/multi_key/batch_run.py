@@ -71,6 +71,7 @@ from kvstore.server.http.responses.problems import (
     problem_document,
 )
 from kvstore.server.http.responses.receipts import delivery_flags
+from kvstore.server.stats.key_sample import KEY_READ, KEY_WRITE
 from kvstore.storage.ballot import version_text
 
 RESPONSE_BYTES_MAX = BATCH_BYTES_MAX
@@ -221,6 +222,7 @@ class BatchRun:
         """Validate and authorise each operation, then queue it or store its error result. Raises TooLarge."""
         access = self._service.access
         params, value_bytes_max = self._params, self._service.value_bytes_max
+        sample_key = self._service.key_sample.add
         keys = set[bytes]()
         sent_bytes = 0
         for index, operation in enumerate(operations):
@@ -232,7 +234,10 @@ class BatchRun:
                 self._results[index] = self._rejected_result(operation, Problem.from_error(error))
                 continue
             key = request.key
-            if not isinstance(request, ReadRequest):
+            if isinstance(request, ReadRequest):
+                sample_key(KEY_READ, key)
+            else:
+                sample_key(KEY_WRITE, key)
                 self._written_keys.add(key)
                 if (sent_bytes := sent_bytes + len(request.value or b"")) > BATCH_BYTES_MAX:
                     continue  # the batch will be rejected, so only the total size matters

@@ -34,6 +34,7 @@ from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
+from kvstore.server.stats.key_sample import KEY_READ, KEY_WRITE
 
 _PERMISSIONS = {"compare": (Permission.READ,)} | PERMISSIONS
 
@@ -58,6 +59,8 @@ async def post_txn(context: RequestContext) -> Response:
     if context.has_consistency_policies:
         context.apply_policies(KeyUse(writes=[key for key, edit in edits if edit.writes], needs_strong=True))
     context.count_operations(len(edits))
+    for key, edit in edits:
+        context.service.key_sample.add(KEY_WRITE if edit.writes else KEY_READ, key)
     fingerprint = atomic_writes.fingerprint_of(context, edits)
     completed = await atomic_operations.transact(context, edits, fingerprint)
     return await _response(context, edits, locations, completed)
