@@ -6,47 +6,71 @@ that `status` takes.
 
 from __future__ import annotations
 
+import json
 import os
-from urllib.parse import urlsplit
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+from urllib.parse import urlencode, urlsplit
 
 import click
 
 from kvstore.api.parsers.addresses import HostPort, without_user
+from kvstore.api.paths import CLUSTER_HEALTH
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import TOKEN_ADVICE, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import connection_options
 from kvstore.cli.common.signals import run
-from kvstore.cli.common.terminal.output import note
+from kvstore.cli.common.terminal.output import escape_unprintable, note
 from kvstore.errors import NotAllowed
 from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, LocalNodeAccess, http_get, parse_readiness
 
 DEFAULT_PORTS = {"http": 80, "https": 443}
 AUTH_DELAY_S = 1.0
 """Extra time for a request with an access token, because a node delays its response if the token is invalid."""
+CLUSTER_TIMEOUT_S = 5.0
+"""The timeout of a check of the cluster. A node waits up to two seconds for a hung member."""
 _AUTH_FAILURE_STATUSES = frozenset({401, 403, 429})
 
 
+class _Answer(NamedTuple):
+    code: ExitCode
+    text: str
+    is_final: bool = False
+    """False if another endpoint may know better."""
+
+
 @click.command("health")
+@click.option("--cluster", is_flag=True, help="Check that every key has a majority of healthy replicas instead.")
+@click.option("--without", multiple=True, metavar="NAME", help="With --cluster, leave out this member. Repeatable.")
+@click.option(
+    "--without-zone", multiple=True, metavar="ZONE", help="With --cluster, leave out this zone's members. Repeatable."
+)
 @connection_options
 @click.pass_obj
-def health_command(options: CliOptions) -> ExitCode:
+def health_command(options: CliOptions, cluster: bool, without: Sequence[str], without_zone: Sequence[str]) -> ExitCode:
     """Check that every endpoint is ready to serve requests.
 
     The exit code is 0 if all endpoints are ready, 5 if one is not, and 7 if a token is missing or was rejected. The
     reasons are printed on stderr. A member of an engine such as etcd is ready if it serves a strong read.
 
+    With --cluster, the exit code is 0 if the cluster serves all keys, and 5 if it does not or no node responds. Add
+    --without or --without-zone to ask whether members may stop. A member that is sick, recovering, starting or stopping
+    then counts as missing too. One endpoint that reaches most members is enough.
+
     If a local node's settings are in the environment or in the KVSTORE_CONFIG file, as in the node's container, the
     check uses that node's certificate and root token.
     """
+    if cluster:
+        return _check_cluster(options, {"without": without, "without-zone": without_zone})
+    if without or without_zone:
+        raise click.UsageError("--without and --without-zone need --cluster.")
     if not options.targets_cluster:
         return _check_store(options)
     code = ExitCode.DONE
     for endpoint in map(without_user, options.endpoints):
-        try:
-            status, body = _fetch_readiness(endpoint, options)
-        except ValueError as error:
-            raise click.UsageError(f"Cannot use the local node's certificate or token files: {error}") from None
+        status, body = _fetch(endpoint, "/readyz", PROBE_TIMEOUT_S, options)
         if (reason := parse_readiness(status, body)) is None:
             continue
         if status in _AUTH_FAILURE_STATUSES:
@@ -56,6 +80,47 @@ def health_command(options: CliOptions) -> ExitCode:
             note(f"{endpoint} is not ready: {reason}")
             code = max(code, ExitCode.NOT_APPLIED)
     return code
+
+
+def _check_cluster(options: CliOptions, left_out: dict[str, Sequence[str]]) -> ExitCode:
+    """Ask the endpoints in turn until one can speak for the cluster, print its answer, and return the exit code."""
+    if not options.targets_cluster:
+        raise click.UsageError("--cluster needs the nodes of a cluster. For a file or an engine, leave it out.")
+    query = urlencode({name: ",".join(values) for name, values in left_out.items() if values})
+    answers = []
+    for endpoint in map(without_user, options.endpoints):
+        answer = _parse_answer(endpoint, *_fetch(endpoint, f"{CLUSTER_HEALTH}?{query}", CLUSTER_TIMEOUT_S, options))
+        if answer.is_final:
+            answers = [answer]
+            break
+        answers.append(answer)
+    for answer in answers:
+        note(escape_unprintable(answer.text))
+    codes = {answer.code for answer in answers}
+    return ExitCode.NOT_ALLOWED if ExitCode.NOT_ALLOWED in codes else min(codes)
+
+
+def _parse_answer(endpoint: str, status: int, body: bytes) -> _Answer:
+    fields = None
+    with suppress(ValueError):
+        fields = json.loads(body)
+    match status, fields:
+        case 200, {"serves_all_keys": True, "summary": str(summary)}:
+            return _Answer(ExitCode.DONE, summary, is_final=True)
+        case 503, {"serves_all_keys": False, "summary": str(summary), "is_conclusive": bool(is_conclusive)}:
+            return _Answer(ExitCode.NOT_APPLIED, summary, is_final=is_conclusive)
+        case 400, {"code": "bad-parameter", "detail": str(detail)}:
+            return _Answer(ExitCode.USAGE, detail, is_final=True)
+        case 404, _:
+            advice = "Ask a node of 0.7.0 or later, or run `kvstore health` with every node as an endpoint"
+            return _Answer(ExitCode.UNREACHABLE, f"{endpoint} has no health check for the cluster. {advice}.")
+        case _, {"detail": str(detail)}:
+            reason = detail.rstrip(".")
+        case _:
+            reason = f"unexpected response with status {status}" if status else body.decode()
+    if status in _AUTH_FAILURE_STATUSES:
+        return _Answer(ExitCode.NOT_ALLOWED, f"{endpoint} denied the health check: {reason}; {TOKEN_ADVICE}")
+    return _Answer(ExitCode.NOT_APPLIED, f"{endpoint} cannot check the cluster: {reason}")
 
 
 def _check_store(options: CliOptions) -> ExitCode:
@@ -74,23 +139,26 @@ def _check_store(options: CliOptions) -> ExitCode:
     return code
 
 
-def _fetch_readiness(endpoint: str, options: CliOptions) -> tuple[int, bytes]:
-    """Request `/readyz` from one endpoint, and return the status and the body.
+def _fetch(endpoint: str, path: str, timeout_s: float, options: CliOptions) -> tuple[int, bytes]:
+    """Request a path from one endpoint, and return the status and the body.
 
     If the endpoint is the node on this machine, the node's own certificate and root token replace missing credentials.
-    Raises ValueError if those files are unusable.
+    Raises UsageError if those files are unusable.
     """
     url = urlsplit(endpoint)
     local_node = LocalNodeAccess(os.environ)
     credentials = options.credentials
     address = HostPort(url.hostname or "", url.port or DEFAULT_PORTS[url.scheme])
-    tls = credentials.context() if url.scheme == "https" else None
-    headers = credentials.headers()
     may_be_local_node = address.is_loopback and not url.path
-    if may_be_local_node and local_node.setting("http").rpartition(":")[2] in {"", str(address.port)}:
-        if not (tls and credentials.ca):
-            tls = local_node.tls() or tls
-        if not headers and local_node.setting("health_access").lower() == "closed":
-            headers = local_node.headers()
-    timeout_s = PROBE_TIMEOUT_S + (AUTH_DELAY_S if headers else 0)
-    return http_get(address.host, address.port, f"{url.path}/readyz", timeout_s, tls, headers)
+    try:
+        tls = credentials.context() if url.scheme == "https" else None
+        headers = credentials.headers()
+        if may_be_local_node and local_node.setting("http").rpartition(":")[2] in {"", str(address.port)}:
+            if not (tls and credentials.ca):
+                tls = local_node.tls() or tls
+            if not headers and local_node.setting("health_access").lower() == "closed":
+                headers = local_node.headers()
+    except ValueError as error:
+        raise click.UsageError(f"Cannot use the local node's certificate or token files: {error}") from None
+    timeout_s += AUTH_DELAY_S if headers else 0
+    return http_get(address.host, address.port, f"{url.path}{path}", timeout_s, tls, headers)

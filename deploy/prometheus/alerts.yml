@@ -21,6 +21,16 @@ groups:
           description: Too many nodes are down, cut off or unhealthy, for example because their disks are full. Strong writes fail, and reads and locks may fail too.
           action: Run `kvstore status`, which gives the cause for each node. If nodes are down, restart them with their existing data directories.
 
+      # A node that is cut off sees no majority although the others serve, so the rule takes the best view.
+      - alert: KvstoreKeysWithoutMajority
+        expr: min by (job) (kvstore_partitions_without_majority) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Keys without a majority: {{ $value }} partitions have too few healthy replicas"
+          description: Strong writes to the keys of these partitions fail, and reads, locks and listings may fail too. The nodes can still be ready, because they serve the other keys.
+          action: Run `kvstore status`, which names the missing members. Start or repair them, and stop no other member.
+
       - alert: KvstoreNodeNotReady
         expr: kvstore_ready == 0
         for: 5m

@@ -269,8 +269,8 @@ class NodeConfig:
     )
     health_access: str = _setting(
         _Value("ACCESS", "open", one_of("open", "closed")),
-        "Whether /livez, /readyz and /readyz/weak need a token when authentication is on: open (no token) or closed "
-        "(token required).",
+        "Whether /livez, /readyz, /readyz/weak and /v1/cluster/health need a token when authentication is on: open "
+        "(no token) or closed (token required).",
     )
     metrics_access: str = _setting(
         _Value("ACCESS", "closed", one_of("open", "closed")),

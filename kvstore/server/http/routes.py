@@ -12,7 +12,7 @@ from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.authorization import Requirement, Scope, permissions_of
 from kvstore.server.http.admission.overload import NODE, VITAL
 from kvstore.server.http.handlers import console, copies, history
-from kvstore.server.http.handlers.admin import membership, replicas, snapshots, status, tokens
+from kvstore.server.http.handlers.admin import cluster_health, membership, replicas, snapshots, status, tokens
 from kvstore.server.http.handlers.admin.usage import show_usage
 from kvstore.server.http.handlers.keys import atomic_operations, kv, weak_changes
 from kvstore.server.http.handlers.keys.renewals import renewable
@@ -290,6 +290,7 @@ def _add_node_routes(routes: _Routes) -> None:
     add("GET", "/livez", status.live, HEALTH, VITAL)
     add("GET", "/readyz", status.ready, HEALTH, VITAL)
     add("GET", "/readyz/weak", status.ready_for_weak, HEALTH, VITAL)
+    add("GET", paths.CLUSTER_HEALTH, cluster_health.check, HEALTH, VITAL, "health")
     add("GET", "/metrics", status.metrics, METRICS, VITAL)
     add("GET", "/", home, ANY_TOKEN, NODE)
     add("GET", "/openapi.json", openapi, ANY_TOKEN, NODE)

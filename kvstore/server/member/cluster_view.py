@@ -166,6 +166,13 @@ class ClusterView:
         """The broken links of this node and of the members that it reaches."""
         return describe_links(self._cluster.broken_links(), self.topology.name_of)
 
+    @property
+    def missing_links(self) -> list[tuple[str, str]]:
+        """The source and the target of each missing connection, even if it does not count as broken yet."""
+        members, links = self.topology.by_node_id, self._cluster.relays.links
+        pairs = ((source, target) for source in members for target in links.missing_at(source) if target in members)
+        return [(members[source].name, members[target].name) for source, target in pairs]
+
     def is_every_member_responsive(self, for_s: float) -> bool:
         """Return True if a request that failed after `for_s` seconds cannot have failed because of an outage."""
         cluster = self._cluster

@@ -15,6 +15,7 @@ from kvstore.cluster.node import ClusterNode
 from kvstore.server import logs
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import Metrics, MetricValue, ValuesByLabel
+from kvstore.server.problems.availability import judge
 from kvstore.server.stats.node_stats import NodeStats
 from kvstore.server.stats.stored_data import StoredData
 
@@ -66,6 +67,16 @@ def kvstore_epoch(node: NodeParts) -> float:
 @gauge("The number of partitions that the current membership change is moving between nodes.")
 def kvstore_partitions_moving(node: NodeParts) -> float:
     return len(node.view.topology.moving_partitions)
+
+
+@gauge("The number of partitions in which this node sees no majority of healthy replicas. Only members report it.")
+def kvstore_partitions_without_majority(node: NodeParts) -> ValuesByLabel:
+    return {} if node.view.is_outside_cluster else {(): judge(node.view).without_majority()}
+
+
+@gauge("The number of partitions in which this node sees an unreachable or unhealthy replica. Only members report it.")
+def kvstore_partitions_under_replicated(node: NodeParts) -> ValuesByLabel:
+    return {} if node.view.is_outside_cluster else {(): judge(node.view).under_replicated()}
 
 
 @gauge("The Unix time of the last backup that this node knows of, or 0 if there was none since the node started.")

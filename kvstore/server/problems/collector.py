@@ -50,9 +50,14 @@ class ProblemCollector:
         self._previous: ClusterFacts | None = None
         self._waiters = 0
 
+    @property
+    def is_full(self) -> bool:
+        """True if collect() may return the previous result instead of one that begins after the call."""
+        return self._waiters >= WAITERS_MAX
+
     async def collect(self) -> ClusterFacts:
         """Wait for the next collection, which concurrent callers share."""
-        if self._waiters >= WAITERS_MAX and self._previous is not None:
+        if self.is_full and self._previous is not None:
             return self._previous
         if self._next is None:
             self._next = self._tasks.spawn(self._run(), "collect the problems")

@@ -9,8 +9,10 @@ from kvstore.server.problems.kinds import Kind, kind_of
 
 _SYMPTOMS = (Kind.MEMBER_SICK, Kind.MEMBER_NOT_READY, Kind.MEMBER_SLOW, Kind.LIST_INCOMPLETE)
 """The ways in which a fault of a member shows, beginning with the one that says most about it."""
-_EFFECTS_OF_ABSENCE = (Kind.PURGE_BLOCKED, Kind.UNREPLICATED_WRITES)
-_EFFECTS_OF_NO_QUORUM = (*_EFFECTS_OF_ABSENCE, Kind.NO_QUORUM, Kind.MEMBER_DOWN, Kind.REQUESTS_FAIL, Kind.OUTBOX_FULL)
+_EFFECTS_OF_ABSENCE = (Kind.PURGE_BLOCKED, Kind.UNREPLICATED_WRITES, Kind.KEYS_UNDER_REPLICATED)
+_OUTAGES = (Kind.NO_QUORUM, Kind.KEYS_WITHOUT_MAJORITY)
+"""The kinds that can be the main problem of an outage, beginning with the one that says most about it."""
+_EFFECTS_OF_NO_QUORUM = (*_EFFECTS_OF_ABSENCE, *_OUTAGES, Kind.MEMBER_DOWN, Kind.REQUESTS_FAIL, Kind.OUTBOX_FULL)
 _NAMED_BY_CAUSE = (Kind.LINK_BROKEN, Kind.WAITING_TO_JOIN)
 """These kinds can occur several times, and only their cause says which nodes they concern."""
 
@@ -28,7 +30,7 @@ def main_problems(problems: Sequence[StoreProblem]) -> dict[str, str]:
 
     `problems` must be ordered by severity.
     """
-    no_quorum = next((each for each in problems if kind_of(each) is Kind.NO_QUORUM), None)
+    no_quorum = next((each for kind in _OUTAGES for each in problems if kind_of(each) is kind), None)
     down = next((each for each in problems if kind_of(each) is Kind.MEMBER_DOWN), None)
     faults: dict[str | None, StoreProblem] = {}
     for problem in sorted(problems, key=_symptom_rank):

@@ -47,6 +47,25 @@ class Kind(Enum):
         manual="docs/guides/troubleshooting.md#requests-fail-with-quorum-unavailable",
         opening="{member} is not ready: quorum unavailable: ",
     )
+    KEYS_WITHOUT_MAJORITY = _Traits(
+        CRITICAL,
+        "Keys without a majority",
+        "Start or repair the missing members, and stop no other member.",
+        page="placement",
+        manual="docs/guides/troubleshooting.md#requests-fail-with-quorum-unavailable",
+    )
+    KEYS_UNDER_REPLICATED = _Traits(
+        WARNING,
+        "Under-replicated keys",
+        "Before you stop a member, run `kvstore health --cluster --without NAME`.",
+        page="placement",
+    )
+    ZONE_HOLDS_MAJORITY = _Traits(
+        WARNING,
+        "Zone holds a majority",
+        "Use at least three zones and three replicas. `kvstore cluster zone` moves a member to another zone.",
+        page="placement",
+    )
     MEMBER_DOWN = _Traits(
         WARNING,
         "Member down",

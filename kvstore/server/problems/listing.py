@@ -13,6 +13,7 @@ from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.permissions import PermissionSet
 from kvstore.server.auth.visibility import KEY_PERMISSIONS, may_see_prefix, may_see_token, permitted_ranges
 from kvstore.server.problems import members
+from kvstore.server.problems.availability import Availability, availability_problems
 from kvstore.server.problems.collector import ClusterFacts
 from kvstore.server.problems.kinds import STORE_PROMOTED, Kind, by_severity
 from kvstore.server.problems.quotas import ENCLOSING_QUOTA_FULL, quota_problems
@@ -28,14 +29,18 @@ ERRORS_MIN = 10
 NAMED_KEYS_MAX = 3
 """More keys would make the description too long to read."""
 SPLIT_ADVICE = "A member that runs in the other cluster counts as down, so first keep only one of the two."
-_CAUSED_BY_SPLIT = (Kind.MEMBER_DOWN.label, Kind.NO_QUORUM.label)
+_CAUSED_BY_SPLIT = (Kind.MEMBER_DOWN.label, Kind.NO_QUORUM.label, Kind.KEYS_WITHOUT_MAJORITY.label)
 
 
-def list_problems(overview: members.Overview, facts: ClusterFacts, caller: Caller, now_ms: int) -> list[StoreProblem]:
+def list_problems(
+    overview: members.Overview, facts: ClusterFacts, availability: Availability | None, caller: Caller, now_ms: int
+) -> list[StoreProblem]:
+    """`availability` is None on a node that is not a member."""
     problems = by_severity(
         (
             *members.cluster_problems(overview, facts.reports),
             *_member_problems(overview, facts),
+            *(availability_problems(availability) if availability else ()),
             *_performance_problems(overview, facts),
             *_quota_problems(facts, caller.permissions),
             *_dropped_changes(facts, caller.permissions),

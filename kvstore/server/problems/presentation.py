@@ -15,6 +15,7 @@ from kvstore.cluster.model.problems import StoreProblem
 from kvstore.server.auth.expiry import notice_ms_of
 from kvstore.server.auth.keyring import ROOT, Caller
 from kvstore.server.auth.visibility import permitted_ranges
+from kvstore.server.problems.availability import Availability
 from kvstore.server.problems.collector import ClusterFacts
 from kvstore.server.problems.grouping import id_of, main_problems
 from kvstore.server.problems.kinds import Kind, kind_of
@@ -31,12 +32,14 @@ class ProblemPresenter:
         self._sightings = Sightings()
         self._recorded: ClusterFacts | None = None
 
-    def present(self, overview: Overview, facts: ClusterFacts, caller: Caller, now_ms: int) -> list[dict[str, Any]]:
+    def present(
+        self, overview: Overview, facts: ClusterFacts, availability: Availability | None, caller: Caller, now_ms: int
+    ) -> list[dict[str, Any]]:
         """Return the field `problems` of GET /v1/cluster."""
         if facts is not self._recorded:  # All callers share the sightings, whatever their tokens cover.
             self._recorded = facts
-            self._sightings.record(list_problems(overview, facts, ROOT, now_ms), facts.reports, now_ms)
-        problems = list_problems(overview, facts, caller, now_ms)
+            self._sightings.record(list_problems(overview, facts, availability, ROOT, now_ms), facts.reports, now_ms)
+        problems = list_problems(overview, facts, availability, caller, now_ms)
         main_ids = main_problems(problems)
         described = []
         for problem in problems:

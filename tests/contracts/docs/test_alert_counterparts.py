@@ -11,6 +11,7 @@ from tests.support.repository import ROOT
 COUNTERPARTS = {
     "KvstoreNodeDown": [Kind.MEMBER_DOWN],
     "KvstoreNoNodeReady": [Kind.NO_QUORUM],
+    "KvstoreKeysWithoutMajority": [Kind.KEYS_WITHOUT_MAJORITY],
     "KvstoreNodeNotReady": [Kind.MEMBER_NOT_READY, Kind.LOG_IN_DOUBT],
     "KvstorePeerUnheard": [Kind.MEMBER_DOWN],
     "KvstoreLinkBroken": [Kind.LINK_BROKEN],

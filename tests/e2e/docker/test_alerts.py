@@ -19,6 +19,8 @@ SERIES = {
     # series: (healthy values, unhealthy values, alerts that then fire). Values are "start+step per minute".
     "up{}": ("1+0", "0+0", "NodeDown"),
     "kvstore_ready{}": ("1+0", "0+0", "NodeNotReady NoNodeReady"),
+    "kvstore_partitions_without_majority{}": ("24 0+0", "24+0", "KeysWithoutMajority"),
+    'kvstore_partitions_without_majority{view="cut off"}': ("64+0", None, ""),
     'kvstore_peer_up{peer="n2"}': ("1+0", "0+0", "PeerUnheard"),
     'kvstore_link_broken{source="n1",peer="n2"}': ("0+0", "1+0", "LinkBroken"),
     'kvstore_member_sick{member="n2",cause="starved"}': ("1 0+0", "1+0", "MemberSick"),

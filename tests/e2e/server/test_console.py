@@ -10,7 +10,6 @@ from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlencode
 
 import pytest
@@ -455,43 +454,6 @@ def test_only_administrators_see_requests_and_rejections_by_token(page: Page, cl
     follow(page, "Requests")
     cells = page.get_by_role("row").filter(has_text="noisy").locator("td")
     expect(cells).to_have_text(["noisy", "2/s", re.compile(r"^[1-9]"), re.compile(r"^[1-9]")])
-
-
-@pytest.mark.extended
-def test_unhealthy_majority_is_not_shown_as_a_lost_quorum(page: Page) -> None:
-    def describe(state: str, unfit: list[str]) -> str:
-        members = [{"name": "n1", "state": "self", "unfit": []}]
-        members += [{"name": name, "state": state, "unfit": unfit} for name in ("n2", "n3")]
-        script = """async (members) => {
-            const { text } = await (await import('/ui/availability.js')).availability({ members, node: 'n1' });
-            return (await import('/ui/dom.js')).p(text).textContent;
-        }"""
-        return page.evaluate(script, members)
-
-    sign_in(page)
-    expect(page.get_by_text("may fail")).to_be_visible()  # The end of a sign-in cancels the requests in progress.
-    full = describe("alive", ["read-only: its disk is full"])
-    assert "n2 is up but unhealthy: read-only: its disk is full" in full
-    assert "quorum" not in full
-    assert "have no quorum" in describe("down", [])
-
-
-@pytest.mark.extended
-def test_failure_tolerance_follows_the_placement_of_partitions(page: Page) -> None:
-    def assess(available: str, *partitions: str) -> list[Any]:
-        """Assess partitions that are written as one letter for each replica, with `>` before the future replicas."""
-        fields = ("replicas", "future_replicas")
-        homes = [dict(zip(fields, map(list, text.split(">")), strict=False)) for text in partitions]
-        script = "async ([homes, up]) => (await import('/ui/availability.js')).assess(homes, new Set(up))"
-        found = page.evaluate(script, [homes, available])
-        return [found["spare"], "".join(found["critical"]), found["withoutQuorum"]]
-
-    assert assess("abcdef", "abc", "def") == [1, "", 0]
-    assert assess("bcdef", "abc", "def") == [0, "bc", 0]
-    assert assess("bcef", "abc", "def") == [0, "bcef", 0]
-    assert assess("cdef", "abc", "def") == [-1, "", 1]
-    assert assess("abcd", "abcde") == [1, "", 0]
-    assert assess("ab", "abc>acd") == [-1, "ab", 1]
 
 
 def test_replica_comparison_is_paginated_and_omits_deleted_keys(cluster: ProxiedCluster) -> None:

@@ -107,6 +107,8 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     different: bool = False
     details: bool = False
     problems: bool = False
+    without: tuple[str, ...] = ()
+    without_zone: tuple[str, ...] = ()
     partition: int = 0
     key: bytes = b""
     at_least: int = 0
@@ -275,6 +277,7 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
             level,
         ),
         "cluster": QueryParser("the cluster overview", ("problems",), level),
+        "health": QueryParser("a health check of the cluster", ("without", "without-zone"), level),
         "placement": QueryParser("a placement lookup", ("key", "versions", "timeout"), level, required="key"),
         "replicas": QueryParser("a comparison of replicas", (*page, "different", "timeout"), level),
         "values": QueryParser("a comparison of values", ("key", "timeout"), level, required="key"),
@@ -411,6 +414,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "ttl": parse_ttl,
     "max-staleness": lambda text: validation.max_staleness_s(duration_ms("max-staleness", text)),
     **dict.fromkeys(("prefix", "after", "start", "end", "delimiter", "cursor", "retry_at", "accept_loss"), str),
+    **dict.fromkeys(("without", "without-zone"), lambda text: tuple(text.split(","))),
     "depth": _depth,
     "limit": lambda text: validation.limit(_non_negative_integer("limit", text)),
     **{name: partial(_boolean, name) for name in ("values", "reverse", "versions", "different", "details", "problems")},

@@ -11,7 +11,6 @@ import pytest
 from playwright.sync_api import Page, expect
 
 import kvstore
-from kvstore.server.problems.kinds import Kind
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.console import (
@@ -83,21 +82,3 @@ def test_stopped_node_takes_one_card_whose_start_survives_a_reload(page: Page) -
     expect(ticks).to_have_text([re.compile(r"^\d\d:\d[05]$")] * 3)
     recent = [f"{datetime.now(UTC) - timedelta(minutes=minutes):%H:%M}" for minutes in range(7)]
     assert ticks.last.inner_text() in recent
-
-
-def test_failure_tolerance_counts_only_the_members_that_a_quorum_can_rely_on(page: Page) -> None:
-    def describe(links: tuple[str, ...] = (), **kinds: Kind) -> str:
-        members = [{"name": name, "state": "alive", "unfit": []} for name in ("n1", "n2", "n3")]
-        broken = [dict(zip(("source", "target"), link.split(">"), strict=True)) for link in links]
-        problems = [{"member": name, "affects_replica": kind.affects_replica} for name, kind in kinds.items()]
-        script = """async ([cluster, problems]) =>
-            (await (await import('/ui/availability.js')).availability(cluster, problems)).text.textContent"""
-        return page.evaluate(script, [{"members": members, "broken_links": broken}, problems])
-
-    sign_in(page)
-    expect(page.get_by_text("may fail")).to_be_visible()  # The end of a sign-in cancels the requests in progress.
-    no_reserve = "The cluster still serves all keys. No more nodes may fail."
-    assert describe(n2=Kind.FILES_SET_ASIDE) == "1 node may fail without causing an outage."
-    assert describe(n2=Kind.DISK_READS_FAIL) == describe(n2=Kind.LIST_INCOMPLETE) == no_reserve
-    assert describe(links=("n1>n2", "n2>n1")) == no_reserve
-    assert describe(n1=Kind.CORRUPT_RECORDS, n2=Kind.CORRUPT_RECORDS).startswith("Some keys may lack a quorum")

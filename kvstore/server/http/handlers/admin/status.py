@@ -19,6 +19,7 @@ from kvstore.process.redaction import redact_key
 from kvstore.server.auth.visibility import series_filter
 from kvstore.server.http.access.authorization import TOKENS_UNCONFIRMED
 from kvstore.server.http.access.identification import identity_header
+from kvstore.server.http.handlers.admin.cluster_health import cluster_health
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.responses.problems import Problem
@@ -26,6 +27,7 @@ from kvstore.server.http.responses.response import Response, json_response
 from kvstore.server.member.cluster_operations import Unreachable
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import CONTENT_TYPE
+from kvstore.server.problems.availability import judge
 from kvstore.server.stats.recent_traffic import cluster_traffic
 from kvstore.storage.ballot import version_text
 from kvstore.storage.keyspace import partition_of
@@ -82,7 +84,10 @@ async def overview(context: RequestContext) -> Response:
     context.exclude_from_latency()  # Waiting for a hung member does not show that this node is overloaded.
     facts = await service.problems.collect()
     fields = to_builtins(describe_cluster(service))
-    problems = service.problem_presenter.present(fields, facts, context.caller, service.wall_ms())
+    availability = judge(service.view, facts)
+    fields["health"] = to_builtins(cluster_health(service.view, availability, facts))
+    as_member = None if service.view.is_outside_cluster else availability
+    problems = service.problem_presenter.present(fields, facts, as_member, context.caller, service.wall_ms())
     return json_response(
         fields | {"problems": problems, "promoted": facts.is_promoted, "reported_by": [*facts.reports]}
     )

@@ -38,16 +38,14 @@ export function overviewPage(_, caller) {
 const concernsReplica = (listed) => listed.some((problem) => problem.affects_replica);
 
 async function problems(caller) {
-  const [cluster, listed] = await Promise.all([fetchCluster(), fetchProblems()]);
-  const consequence = concernsReplica(listed) && (await availability(cluster, listed)).text;
-  return problemCards(listed, caller, consequence);
+  const [listed, { text }] = await Promise.all([fetchProblems(), availability()]);
+  return problemCards(listed, caller, concernsReplica(listed) && text);
 }
 
 /** Say how many nodes may fail, unless the card of a problem says it. */
 async function nodeSummary() {
-  const [cluster, listed] = await Promise.all([fetchCluster(), fetchProblems()]);
+  const [cluster, listed, { tone, text }] = await Promise.all([fetchCluster(), fetchProblems(), availability()]);
   if (concernsReplica(listed)) return null;
-  const { tone, text } = await availability(cluster, listed);
   const title = listed.every(({ severity }) => severity === "info") ? "All nodes are healthy" : "All nodes are up";
   const more = p(link("requests", {}, "Show latencies and round trips"));
   if (tone !== "good") return card(tone === "bad" ? tone : "", "Availability", text, more);

@@ -25,9 +25,13 @@ const LINKS = {
   usage: (_, caller) => maySome(caller, "read") && link("usage", {}, "Show what takes the space"),
 };
 
-export const fetchProblems = shared(() =>
-  get("/v1/cluster", { problems: true }).then(({ problems }) => withSteadyStarts(problems)),
-);
+/** Fetch the cluster with its `problems` and its `health`. */
+export const fetchJudgement = shared(async () => {
+  const cluster = await get("/v1/cluster", { problems: true });
+  return { ...cluster, problems: withSteadyStarts(cluster.problems) };
+});
+
+export const fetchProblems = async () => (await fetchJudgement()).problems;
 
 export const toneOf = ({ severity }) => TONES[severity] ?? "";
 

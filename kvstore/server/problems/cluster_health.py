@@ -1,0 +1,87 @@
+"""Turns the judgement of availability into the answer that `kvstore health --cluster` and the console show."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+
+from kvstore.server.problems.availability import NAMES_MAX, Availability, list_members
+
+
+class ClusterHealth(msgspec.Struct, frozen=True, kw_only=True):
+    """The body of `GET /v1/cluster/health`. openapi.json describes the fields."""
+
+    serves_all_keys: bool
+    summary: str
+    node: str
+    is_conclusive: bool
+    partitions: int
+    partitions_without_majority: int
+    missing: dict[str, str]
+    doubtful: dict[str, str]
+
+
+def describe_health(availability: Availability, stopped: Collection[str] = (), obstacle: str = "") -> ClusterHealth:
+    """Answer for the cluster as it is, or as it would be without the members in `stopped`.
+
+    `obstacle` is a sentence that says why this node serves no keys even if they have a majority.
+    """
+    unreliable = availability.unreliable(stopped)
+    if stopped:
+        lost, missing = availability.at_risk(stopped), unreliable
+        summary = _describe_stop(availability, stopped, lost)
+    else:
+        lost, missing = availability.without_majority(), availability.missing
+        summary = _describe_outage(availability, lost) if lost else _describe_tolerance(availability)
+    # A node with a wrong clock, for example, may take healthy peers for faulty ones.
+    is_biased = availability.is_cut_off or availability.node in availability.unhealthy
+    return ClusterHealth(
+        serves_all_keys=not (lost or obstacle),
+        summary=summary if lost else obstacle or summary,
+        node=availability.node,
+        is_conclusive=not obstacle and not (lost and is_biased),
+        partitions=availability.topology.partitions,
+        partitions_without_majority=lost,
+        missing=missing,
+        doubtful={name: reason for name, reason in unreliable.items() if name not in missing},
+    )
+
+
+def _describe_stop(availability: Availability, stopped: Collection[str], lost: int) -> str:
+    opening = f"Without {', '.join(sorted(stopped))},"
+    if not lost:
+        return f"{opening} the cluster would still serve all keys."
+    others = {name: reason for name, reason in availability.unreliable(stopped).items() if name not in stopped}
+    return (
+        f"{opening} {lost} of {availability.topology.partitions} partitions would have no majority."
+        + (f" Also counted as missing: {list_members(others)}." if others else "")
+        + _caveat(availability)
+    )
+
+
+def _describe_outage(availability: Availability, lost: int) -> str:
+    total = availability.topology.partitions
+    keys = "all keys" if lost == total else f"about {max(1, 100 * lost // total)}% of the keys"
+    return f"Strong writes fail for {keys}.{_caveat(availability)}"
+
+
+def _caveat(availability: Availability) -> str:
+    if not availability.is_cut_off:
+        return ""
+    return f" This is the view from {availability.node}. If the network is split, other nodes may still have a quorum."
+
+
+def _describe_tolerance(availability: Availability) -> str:
+    spare, needed = availability.tolerance()
+    if spare < 0:
+        return "Some keys depend on an unreliable member. No more nodes may fail."
+    reliable = len(availability.topology.members) - len(availability.unreliable())
+    is_degraded = reliable < len(availability.topology.members)
+    opening = "The cluster still serves all keys." if is_degraded else "The cluster serves all keys."
+    if spare:
+        nodes = f"{spare} {'more ' if is_degraded else ''}node{'s' if spare > 1 else ''}"
+        return f"{opening} {nodes} may fail without causing an outage."
+    names = f"{len(needed)} of the nodes" if len(needed) > NAMES_MAX else ", ".join(needed)
+    among = f" among {names}" if len(needed) < reliable else ""
+    return f"{opening} No {'more nodes' if is_degraded else 'node'} may fail{among}."
