@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from random import Random
-
 import pytest
 
 from kvstore.cluster.protocol.messages.stats import HotKeysReply, ReadHotKeys
@@ -17,7 +15,7 @@ def find(sample: KeySample, *grants: str) -> HotKeysReply:
 
 def test_sample_is_bounded_finds_the_one_hot_key_and_forgets_it() -> None:
     now_s = 0.0
-    sample = KeySample(lambda: now_s, Random(1))
+    sample = KeySample(lambda: now_s)
     for number in range(60_000):
         now_s = number / 4_000
         sample.add(KEY_READ, b"user:%d" % number if number % 10 else b"hot")
