@@ -109,4 +109,4 @@ def test_write_that_reached_no_replica_is_not_shown_as_ok(browser: Browser, tmp_
         click(page, "Overwrite the key")
         row = page.locator(".attempts tbody tr")
         expect(row.locator(".badge.warn")).to_have_text("unreplicated")
-        expect(row).to_contain_text(re.compile("acks=0.*unreplicated=1.*No replica has this write"))
+        expect(row).to_contain_text(re.compile("hinted=1 unreplicated=1.*No replica has this write"))

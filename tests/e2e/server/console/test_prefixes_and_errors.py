@@ -67,7 +67,7 @@ def test_error_has_backticks_only_where_the_user_typed_them(page: Page) -> None:
 def test_bar_of_the_quota_that_refused_a_write_is_red(page: Page, cluster: ClusterHarness) -> None:
     change(cluster, "quota/", keys_max=2, bytes_max=1_000)
     until_ok(lambda: call_as_root(cluster, "PUT", kv_path("quota/small", w="all"), b"1"))
-    assert call_as_root(cluster, "PUT", kv_path("quota/large"), bytes(2_000)).code == "quota-exceeded"
+    assert call_as_root(cluster, "PUT", kv_path("quota/large"), bytes(980)).code == "quota-exceeded"
     open_policies(page)
     expect(page.get_by_text("1 of 2 keys")).to_be_visible()
     expect(page.get_by_role("meter", name="Maximum total size").locator(".bar")).to_have_class("bar bad")
