@@ -26,9 +26,11 @@ class TrafficStats(msgspec.Struct, frozen=True):
     count: int
     per_s: float
     errors: int
-    """The number of responses with an HTTP status of 500 or higher."""
+    """The number of responses with an HTTP status of 500 or higher, and of batches with such a result."""
     p50_ms: float | None
     p99_ms: float | None
+    denied: int = 0
+    """The same for the statuses 401, 403 and 429."""
 
 
 class TrafficInterval(msgspec.Struct, frozen=True, array_like=True):
@@ -42,6 +44,7 @@ class TrafficInterval(msgspec.Struct, frozen=True, array_like=True):
     errors: int
     buckets: list[int]
     """The number of requests in each bucket of the node's latency histogram."""
+    denied: int = 0
 
 
 class StatsSample(msgspec.Struct, frozen=True, omit_defaults=True):

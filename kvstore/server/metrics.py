@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from importlib.metadata import version
 from itertools import accumulate, pairwise
 from operator import add, sub
@@ -37,9 +38,17 @@ METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE", "POST", "PATCH"})
 """The HTTP methods that have their own label value. All others are counted as `other`, so that a client cannot create
 an unlimited number of series.
 """
+NO_OPERATION = ""
+"""Marks a request that is not traffic, such as a health check. Only the metrics of HTTP requests count it."""
+INVALID_OPERATION = "invalid"
+"""The operation of a request that is malformed or has no route."""
+CLIENT_CLOSED = 499
+"""The status under which a request is counted if its client left before the response. nginx logs the same number."""
 
-SeriesKey = tuple[str, str, int]
-"""The HTTP method, consistency level and status code that identify a series of requests."""
+SeriesKey = tuple[str, str, int, str, int]
+"""Identifies a series of requests by the first five arguments of Metrics.count_request."""
+OperationKey = tuple[str, str, int]
+"""The name, consistency level and status that identify a series of operations."""
 Family = type[GaugeMetricFamily] | type[CounterMetricFamily]
 ValuesByLabel = Mapping[tuple[str, ...], float]
 """The values of a metric with labels. Each key is a tuple of label values."""
@@ -47,6 +56,16 @@ MetricValue = float | ValuesByLabel
 Read = Callable[[], MetricValue]
 """Returns the current value of a metric."""
 LabelFilter = Callable[[Mapping[str, str]], bool]
+
+
+def is_error(status: int) -> bool:
+    """Return whether the node failed to serve a request, which includes a rejection for overload."""
+    return status >= HTTPStatus.INTERNAL_SERVER_ERROR
+
+
+def is_denied(status: int) -> bool:
+    """Return whether the caller's token, permissions or rate limit did not allow a request."""
+    return status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.TOO_MANY_REQUESTS)
 
 
 @dataclass(slots=True)
@@ -101,6 +120,8 @@ class Metrics(Collector):
         prometheus_client.disable_created_metrics()  # type: ignore[no-untyped-call]
         help_text = "The number of finished HTTP requests, by method, consistency level and status code."
         self.counter("kvstore_requests", help_text, self._request_counts, ("method", "level", "status"))
+        help_text = "The number of finished requests other than monitoring, by operation, consistency level and status."
+        self.counter("kvstore_operations", help_text, self._operation_counts, ("operation", "level", "status"))
         help_text = "The number of lock, election and vote requests, by operation and outcome."
         self.lock_requests: defaultdict[tuple[str, ...], int] = defaultdict(int)
         """The counts by operation and outcome, which is `ok`, `gone` (the client disconnected), or the error code."""
@@ -113,23 +134,30 @@ class Metrics(Collector):
         self.gauge("kvstore_build_info", help_text, lambda: {(VERSION,): 1}, ("version",))
         ProcessCollector(registry=self._registry)
 
-    def count_request(self, method: str, level: str, status: int, seconds: float | None) -> None:
+    def count_request(
+        self, method: str, level: str, status: int, operation: str, operation_status: int, seconds: float | None
+    ) -> None:
         """Count a finished HTTP request.
 
-        `level` is empty if the request has no consistency level. `seconds` is None if the client asked to wait, for
-        example for a lock, because such a wait is not latency.
+        `level` is empty if the request has no consistency level. `operation_status` is 0 unless the operation counts
+        under another status than its response has. `seconds` is None if the duration is not latency, such as a wait for
+        a lock.
         """
-        series = self._series.get((method, level, status))
+        series = self._series.get((method, level, status, operation, operation_status))
         if series is None:
             name = method if method in METHODS else "other"
-            series = self._series.setdefault((name, level, status), LatencySeries())
+            series = self._series.setdefault((name, level, status, operation, operation_status), LatencySeries())
         series.count += 1
         if seconds is not None:
             series.observe(seconds)
 
-    def requests(self) -> dict[SeriesKey, LatencySeries]:
-        """Return a copy of the request counters."""
-        return {key: LatencySeries() + series for key, series in self._series.items()}
+    def operations(self) -> dict[OperationKey, LatencySeries]:
+        """Return a copy of the counters of all requests that are operations."""
+        return _summed(
+            ((operation, level, operation_status or status), series)
+            for (_, level, status, operation, operation_status), series in self._series.items()
+            if operation != NO_OPERATION
+        )
 
     def gauge(self, name: str, help: str, read: Read, labels: tuple[str, ...] = ()) -> None:
         """Register a gauge whose value `read` returns on each scrape. Raises ValueError for a duplicate name."""
@@ -147,9 +175,9 @@ class Metrics(Collector):
         """Yield the current metric families. The Prometheus registry calls this method once for each scrape."""
         for family in self._registered.values():
             yield family()
-        yield self._latencies()
+        yield from self._latencies()
         help_text = "The time taken to commit a batch of writes to disk, including fsync."
-        yield _histogram("kvstore_commit_seconds", help_text, {(): self.commits})
+        yield _histogram("kvstore_commit_seconds", help_text, [((), self.commits)])
 
     def _register(self, kind: Family, name: str, help: str, read: Read, labels: tuple[str, ...]) -> None:
         def family() -> Metric:
@@ -163,14 +191,30 @@ class Metrics(Collector):
         self._registered[name] = family
 
     def _request_counts(self) -> MetricValue:
-        return {(method, level, str(status)): series.count for (method, level, status), series in self._series.items()}
+        return _counts(_summed((key[:3], series) for key, series in self._series.items()))
 
-    def _latencies(self) -> Metric:
-        latencies: defaultdict[tuple[str, ...], LatencySeries] = defaultdict(LatencySeries)
-        for (method, level, _), series in self._series.items():
-            latencies[method, level] += series
+    def _operation_counts(self) -> MetricValue:
+        return _counts(self.operations())
+
+    def _latencies(self) -> Iterator[Metric]:
+        requests = _summed((key[:2], series) for key, series in self._series.items())
         help_text = "The latency of HTTP requests, from receiving the headers to sending the response."
-        return _histogram("kvstore_request_seconds", help_text, latencies, ("method", "level"))
+        yield _histogram("kvstore_request_seconds", help_text, requests.items(), ("method", "level"))
+        operations = _summed((key[:2], series) for key, series in self.operations().items())
+        help_text = "The latency of requests other than monitoring, by operation and consistency level."
+        yield _histogram("kvstore_operation_seconds", help_text, operations.items(), ("operation", "level"))
+
+
+def _summed[Key](pairs: Iterable[tuple[Key, LatencySeries]]) -> dict[Key, LatencySeries]:
+    """Add up the series that have the same key."""
+    sums: defaultdict[Key, LatencySeries] = defaultdict(LatencySeries)
+    for key, series in pairs:
+        sums[key] += series
+    return dict(sums)
+
+
+def _counts(by_key: Mapping[tuple[str, str, int], LatencySeries]) -> ValuesByLabel:
+    return {(name, level, str(status)): series.count for (name, level, status), series in by_key.items()}
 
 
 @dataclass
@@ -185,10 +229,10 @@ class _VisibleSeries(Collector):
 
 
 def _histogram(
-    name: str, help: str, series: Mapping[tuple[str, ...], LatencySeries], labels: tuple[str, ...] = ()
+    name: str, help: str, series: Iterable[tuple[tuple[str, ...], LatencySeries]], labels: tuple[str, ...] = ()
 ) -> Metric:
     family = HistogramMetricFamily(name, help, labels=labels)
     bounds = [*map(repr, LATENCY_BOUNDS_S), "+Inf"]
-    for values, times in series.items():
+    for values, times in series:
         family.add_metric(values, list(zip(bounds, accumulate(times.buckets), strict=True)), times.seconds)
     return family

@@ -29,8 +29,8 @@ def top_command(options: CliOptions, once: bool, interval: float) -> None:
     """Show live request rates, latencies and slow nodes.
 
     The column `commit` is the latency of a disk write, `link` is the round-trip time to the nearest peer, and `lag` is
-    the 99th percentile of the node's event loop delay. `errors` counts responses with a status of 500 or higher. p50
-    and p99 are estimated from histogram buckets. Press q to quit.
+    the 99th percentile of the node's event loop delay. `errors` counts responses with a status of 500 or higher, and
+    `denied` those with 401, 403 or 429. p50 and p99 are estimated from histogram buckets. Press q to quit.
     """
     from kvstore.cli.commands.top.render import render_report  # noqa: PLC0415
     from kvstore.cli.commands.top.screen import show_live  # noqa: PLC0415 - `--help` must not load rich

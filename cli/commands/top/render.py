@@ -17,9 +17,12 @@ BAR_CELLS = 12
 """The width, in terminal cells, of the longest bar in the request table of `kvstore top`."""
 COLUMNS_MIN = 4
 """A table keeps at least this many columns, however narrow the terminal is."""
-_TRAFFIC_COLUMNS = ("req/s", "errors", "p50", "p99")
+_TRAFFIC_COLUMNS = ("req/s", "errors", "denied", "p50", "p99")
 _MEMBER_COLUMNS = ("node", "state", *_TRAFFIC_COLUMNS, "commit", "link", "lag", "cpu", "free")
-_LEGEND = "commit: disk write; link: round trip to the nearest peer; lag: event loop delay"
+_LEGEND = (
+    "errors: status 5xx, such as overload; denied: token, permission or rate limit; "
+    "commit: disk write; link: round trip to the nearest peer; lag: event loop delay"
+)
 _NO_STATS_REASONS: Mapping[StatsStatus, str] = {
     "down": "is down or unreachable",
     "changing": "is switching to another membership epoch",
@@ -29,7 +32,7 @@ _NO_STATS_REASONS: Mapping[StatsStatus, str] = {
 def render_report(report: StatsReport, width: int) -> Text:
     """Return the whole screen for one report. The warnings come first, because a small terminal cuts off the end."""
     title = f"The last 10 s, as reported by {report.node}. Times are in ms."
-    sentences = [(title, "dim"), *_findings(report)]
+    sentences = [(title, "dim"), *_findings(report), *_restart_notices(report)]
     slow = {entry.member for entry in report.slow}
     lines = [
         *(
@@ -61,6 +64,11 @@ def _findings(report: StatsReport) -> Iterator[tuple[str, str]]:
             yield f"{member.name}: {reason}.", "yellow"
     if not report.slow and all(member.figures and not member.figures.unfit for member in report.members):
         yield "All members are healthy.", "green"
+
+
+def _restart_notices(report: StatsReport) -> Iterator[tuple[str, str]]:
+    for name, uptime_s in report.recently_started.items():
+        yield f"{name} started {uptime_s} s ago. A restart removes a node's earlier figures.", "yellow"
 
 
 def _member_row(member: MemberStats, is_slow: bool) -> Row:
@@ -111,6 +119,7 @@ def _traffic_cells(traffic: TrafficStats) -> Row:
     return (
         _format_number(traffic.per_s),
         str(traffic.errors),
+        str(traffic.denied),
         _format_number(traffic.p50_ms),
         _format_number(traffic.p99_ms),
     )

@@ -45,3 +45,5 @@ class StatsReport(msgspec.Struct, frozen=True):
     node: str
     members: list[MemberStats]
     slow: list[SlowMember]
+    recently_started: dict[str, int] = {}
+    """The uptime in seconds of each member whose statistics cover less than the usual window."""

@@ -19,6 +19,7 @@ from kvstore.server.http.handlers.keys.renewals import renewable
 from kvstore.server.http.handlers.leases import locks
 from kvstore.server.http.handlers.multi_key import batch, prefixes
 from kvstore.server.http.handlers.multi_key.batch_policies import with_policies
+from kvstore.server.http.handlers.multi_key.batch_status import with_operation_status
 from kvstore.server.http.handlers.multi_key.calls import begin_calls, post_calls
 from kvstore.server.http.handlers.multi_key.listing import count_keys, list_keys
 from kvstore.server.http.handlers.multi_key.txn import look_up_txn, post_txn
@@ -30,6 +31,7 @@ from kvstore.server.http.handlers.streams.watch_compare import post_compare
 from kvstore.server.http.handlers.streams.watch_progress import begin_progress, post_progress
 from kvstore.server.http.idempotency.recorded_responses import idempotent, look_up_recorded
 from kvstore.server.http.idempotency.replays import replaying
+from kvstore.server.http.operation_names import operation_name
 from kvstore.server.http.parsing import key_uses
 from kvstore.server.http.parsing.conditions import reject_fence
 from kvstore.server.http.parsing.key_path import decode_key, decode_name
@@ -131,7 +133,9 @@ class _Routes:
         parse_name = decode_key if path in KEY_PREFIXES else decode_name if path in NAME_PREFIXES else None
         if self._parsers[parser].has_level:
             options["find_key_use"] = _KEY_USES[parser]
-        route = Route(requires, kind, self._parsers[parser], parse_name, serve, check, **options)
+        route = Route(
+            requires, kind, self._parsers[parser], parse_name, operation_name(method, path), serve, check, **options
+        )
         by_method = (self.by_prefix if parse_name else self.by_path).setdefault(path, {})
         by_method[method] = renewable(route) if is_renewable else route
         if method == "GET":
@@ -192,6 +196,7 @@ def _add_multi_key_routes(routes: _Routes, streams: EventStreams) -> None:
     add("POST", paths.TXN, post_txn, PER_OPERATION, "batch", "txn", _json_body, replay=replaying(look_up_txn))
     post_batch = with_policies(idempotent(batch.post_batch, BATCH_BODY_BYTES_MAX, batch.replicate_replayed))
     replay = replaying(partial(look_up_recorded, BATCH_BODY_BYTES_MAX, replicate=batch.replicate_replayed))
+    post_batch, replay = with_operation_status(post_batch), with_operation_status(replay)
     add("POST", paths.BATCH, post_batch, PER_BATCH_OPERATION, "batch", "batch", _json_body, replay=replay)
 
     # `kvstore copy` recognises its stores with these routes. They need a quorum, so they accept no offline token.

@@ -13,6 +13,7 @@ from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages.replication import NoReply
 from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
 from kvstore.server.stats.slow_node import find_slow_members
+from kvstore.server.stats.windows import WINDOW_S, started_within
 
 REPLY_TIMEOUT_S = 1.5
 """How long to wait for a member's statistics. A member that takes longer is reported as `silent`."""
@@ -39,4 +40,6 @@ async def collect_cluster_stats(
     member_stats = [MemberStats(member.name, member.zone, *state_of(member.node_id)) for member in members]
     replies = {member.name: results.get(member.node_id) for member in members}
     reports = {name: reply.report for name, reply in replies.items() if isinstance(reply, StatsReply) and reply.report}
-    return StatsReport(node, member_stats, find_slow_members(member_stats)), reports
+    return StatsReport(
+        node, member_stats, find_slow_members(member_stats), started_within(member_stats, WINDOW_S)
+    ), reports

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.cluster.node import ClusterNode
 from kvstore.server.file_probe import FileProbe
-from kvstore.server.metrics import VERSION, LatencySeries, Metrics, SeriesKey
+from kvstore.server.metrics import VERSION, LatencySeries, Metrics, OperationKey
 from kvstore.server.stats import windows
 from kvstore.server.stats.disk_timing import CommitTimer
 from kvstore.server.stats.recent_traffic import RecentTraffic
@@ -34,7 +34,7 @@ class _CounterSnapshot(NamedTuple):
 
     at_s: float
     cpu_s: float
-    requests: Mapping[SeriesKey, LatencySeries]
+    requests: Mapping[OperationKey, LatencySeries]
 
 
 class NodeStats:
@@ -69,7 +69,7 @@ class NodeStats:
             self._record_traffic(self._snapshots[-1])
 
     def _record_traffic(self, snapshot: _CounterSnapshot) -> None:
-        self._traffic.record(self._cluster.context.clock.wall_ms() / 1000, *windows.traffic_totals(snapshot.requests))
+        self._traffic.record(self._cluster.context.clock.wall_ms() / 1000, windows.traffic_totals(snapshot.requests))
 
     def record_round_trip(self, node_id: int, round_trip_s: float) -> None:
         self._round_trips[node_id].add(round_trip_s)
@@ -136,7 +136,7 @@ class NodeStats:
         return LatencyStats(times.p50_ms, max(times.p99_ms, so_far_ms), max(times.now_ms, so_far_ms))
 
     def _snapshot_counters(self) -> _CounterSnapshot:
-        return _CounterSnapshot(self._now_s(), time.process_time(), self._metrics.requests())
+        return _CounterSnapshot(self._now_s(), time.process_time(), self._metrics.operations())
 
 
 def _size_of_files(directory: Path) -> int:

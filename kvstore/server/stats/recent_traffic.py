@@ -14,7 +14,7 @@ import msgspec
 from kvstore.api.bodies.stats_report import MemberStats
 from kvstore.cluster.model.stats import TrafficInterval
 from kvstore.server.metrics import LatencySeries
-from kvstore.server.stats.windows import percentiles_ms
+from kvstore.server.stats.windows import Traffic, percentiles_ms, started_within
 
 INTERVAL_S = 10
 """The length of one interval. It must not change, because nodes of different releases add up their intervals."""
@@ -30,6 +30,7 @@ class TrafficPoint(msgspec.Struct, frozen=True):
     errors: int
     p50_ms: float | None
     p99_ms: float | None
+    denied: int
 
 
 class TrafficReport(msgspec.Struct, frozen=True):
@@ -40,51 +41,51 @@ class TrafficReport(msgspec.Struct, frozen=True):
     points: list[TrafficPoint]
     missing: list[str]
     """The names of the members that reported no intervals."""
+    recently_started: dict[str, int]
+    """The uptime in seconds of each member whose intervals do not reach back for RETENTION_S."""
 
 
 class RecentTraffic:
-    """Stores the number of requests, the number of errors and the latencies of one node for each recent interval."""
+    """Stores the traffic of one node for each recent interval."""
 
     def __init__(self) -> None:
-        self._intervals: dict[int, tuple[LatencySeries, int]] = {}
-        self._requests = LatencySeries()
-        self._errors = 0
+        self._intervals: dict[int, Traffic] = {}
+        self._totals = Traffic()
 
-    def record(self, now_s: float, requests: LatencySeries, errors: int) -> None:
+    def record(self, now_s: float, totals: Traffic) -> None:
         """Add the growth of the node's totals since the previous call to the interval that contains `now_s`."""
         start_s = int(now_s // INTERVAL_S) * INTERVAL_S
         if start_s not in self._intervals:
             self._intervals = {at_s: kept for at_s, kept in self._intervals.items() if _is_recent(at_s, now_s)}
-        series, failed = self._intervals.get(start_s, (LatencySeries(), 0))
-        self._intervals[start_s] = series + (requests - self._requests), failed + errors - self._errors
-        self._requests = requests
-        self._errors = errors
+        self._intervals[start_s] = self._intervals.get(start_s, Traffic()) + (totals - self._totals)
+        self._totals = totals
 
     def intervals(self) -> list[TrafficInterval]:
         """Return the stored intervals, including the one that is in progress."""
         return [
-            TrafficInterval(start_s, series.count, errors, series.buckets)
-            for start_s, (series, errors) in self._intervals.items()
+            TrafficInterval(start_s, traffic.requests.count, traffic.errors, traffic.requests.buckets, traffic.denied)
+            for start_s, traffic in self._intervals.items()
         ]
 
 
 def cluster_traffic(members: Sequence[MemberStats], now_s: float) -> TrafficReport:
     """Add up the intervals of the members. An interval that no member has recorded is left out."""
-    requests: defaultdict[int, LatencySeries] = defaultdict(LatencySeries)
-    errors: defaultdict[int, int] = defaultdict(int)
+    by_start: defaultdict[int, Traffic] = defaultdict(Traffic)
     by_member = {member.name: member.figures.history if member.figures else [] for member in members}
     for intervals in by_member.values():
         for interval in intervals:
-            requests[interval.start_s] += LatencySeries(interval.count, buckets=interval.buckets)
-            errors[interval.start_s] += interval.errors
+            requests = LatencySeries(interval.count, buckets=interval.buckets)
+            by_start[interval.start_s] += Traffic(requests, interval.errors, interval.denied)
 
     def point(start_s: int) -> TrafficPoint:
         seconds = min(INTERVAL_S, max(1, now_s - start_s))  # The last interval is still in progress.
-        series = requests[start_s]
-        return TrafficPoint(start_s, round(series.count / seconds, 2), errors[start_s], *percentiles_ms(series))
+        traffic = by_start[start_s]
+        per_s = round(traffic.requests.count / seconds, 2)
+        return TrafficPoint(start_s, per_s, traffic.errors, *percentiles_ms(traffic.requests), traffic.denied)
 
-    points = [point(start_s) for start_s in sorted(requests) if _is_recent(start_s, now_s)]
-    return TrafficReport(now_s, INTERVAL_S, points, [name for name, kept in by_member.items() if not kept])
+    points = [point(start_s) for start_s in sorted(by_start) if _is_recent(start_s, now_s)]
+    missing = [name for name, kept in by_member.items() if not kept]
+    return TrafficReport(now_s, INTERVAL_S, points, missing, started_within(members, RETENTION_S))
 
 
 def _is_recent(start_s: int, now_s: float) -> bool:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping
-from http import HTTPStatus
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from statistics import median_low
 
+from kvstore.api.bodies.stats_report import MemberStats
 from kvstore.cluster.model.stats import LatencyStats, TrafficStats
-from kvstore.server.metrics import LatencySeries, SeriesKey
+from kvstore.server.metrics import LatencySeries, OperationKey, is_denied, is_error
 
 WINDOW_S = 10
 """The length in seconds of the window that the reported statistics cover."""
@@ -50,43 +51,55 @@ class DurationSamples:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class Traffic:
+    """Requests with their latencies, and how many of them failed or were denied."""
+
+    requests: LatencySeries = field(default_factory=LatencySeries)
+    errors: int = 0
+    denied: int = 0
+
+    @classmethod
+    def with_status(cls, status: int, requests: LatencySeries) -> Traffic:
+        return cls(requests, requests.count if is_error(status) else 0, requests.count if is_denied(status) else 0)
+
+    def __add__(self, other: Traffic) -> Traffic:
+        return Traffic(self.requests + other.requests, self.errors + other.errors, self.denied + other.denied)
+
+    def __sub__(self, other: Traffic) -> Traffic:
+        return Traffic(self.requests - other.requests, self.errors - other.errors, self.denied - other.denied)
+
+
 def traffic_between(
-    before: Mapping[SeriesKey, LatencySeries], after: Mapping[SeriesKey, LatencySeries], seconds: float
+    before: Mapping[OperationKey, LatencySeries], after: Mapping[OperationKey, LatencySeries], seconds: float
 ) -> tuple[TrafficStats, list[TrafficStats]]:
     """Return statistics for the requests that finished between two snapshots of the request counters.
 
     The result is the total, and one entry for each combination of operation and consistency level.
     """
-    total = ("all", "")
-    by_row: defaultdict[tuple[str, str], LatencySeries] = defaultdict(LatencySeries)
-    errors: defaultdict[tuple[str, str], int] = defaultdict(int)
+    by_row: defaultdict[tuple[str, str], Traffic] = defaultdict(Traffic)
     for key, series in after.items():
-        method, level, status = key
-        added = series - before.get(key, LatencySeries())
-        is_error = status >= HTTPStatus.INTERNAL_SERVER_ERROR
-        if added.count and not _is_monitoring(key):
-            for row in (total, (method.lower() if level else "other", level)):
-                by_row[row] += added
-                errors[row] += added.count if is_error else 0
+        operation, level, status = key
+        if (added := series - before.get(key, LatencySeries())).count:
+            by_row[operation, level] += Traffic.with_status(status, added)
 
-    def stats_for(row: tuple[str, str]) -> TrafficStats:
-        series = by_row[row]
-        return TrafficStats(*row, series.count, round(series.count / seconds, 1), errors[row], *percentiles_ms(series))
+    def stats_for(row: tuple[str, str], traffic: Traffic) -> TrafficStats:
+        count = traffic.requests.count
+        p50_ms, p99_ms = percentiles_ms(traffic.requests)
+        return TrafficStats(*row, count, round(count / seconds, 1), traffic.errors, p50_ms, p99_ms, traffic.denied)
 
-    return stats_for(total), [stats_for(row) for row in sorted(by_row.keys() - {total})]
+    total = sum(by_row.values(), Traffic())
+    return stats_for(("all", ""), total), [stats_for(row, by_row[row]) for row in sorted(by_row)]
 
 
-def traffic_totals(counters: Mapping[SeriesKey, LatencySeries]) -> tuple[LatencySeries, int]:
-    """Return the sum of the request counters, and the number of requests among them that failed with a server error."""
-    traffic = {key: series for key, series in counters.items() if not _is_monitoring(key)}
-    errors = sum(series.count for (*_, status), series in traffic.items() if status >= HTTPStatus.INTERNAL_SERVER_ERROR)
-    return sum(traffic.values(), LatencySeries()), errors
+def traffic_totals(counters: Mapping[OperationKey, LatencySeries]) -> Traffic:
+    return sum((Traffic.with_status(status, series) for (*_, status), series in counters.items()), Traffic())
 
 
-def _is_monitoring(key: SeriesKey) -> bool:
-    """Return True for health checks, scrapes and requests for statistics, which do not count as traffic."""
-    method, level, _ = key
-    return method in ("GET", "HEAD") and not level
+def started_within(members: Iterable[MemberStats], period_s: int) -> dict[str, int]:
+    """Return the uptime of each member that started during the period, and so has no figures for its beginning."""
+    uptimes = {member.name: member.figures.uptime_s for member in members if member.figures}
+    return {name: uptime_s for name, uptime_s in uptimes.items() if uptime_s is not None and uptime_s < period_s}
 
 
 def percentiles_ms(series: LatencySeries) -> tuple[float | None, float | None]:

@@ -38,6 +38,14 @@ def test_pinned_history_formats_are_decoded_and_older_nodes_ignore_the_new_field
     assert msgspec.msgpack.decode(interval, type=TrafficInterval) == TrafficInterval(10, 3, 1, [1, 2])
 
 
+def test_pinned_counts_of_denied_requests_are_decoded_and_nodes_of_protocol_21_ignore_them() -> None:
+    older_fields = ["start_s", "count", "errors", "buckets"]
+    older = msgspec.defstruct("OlderInterval", older_fields, array_like=True)
+    interval = bytes.fromhex("950a030192010202")
+    assert msgspec.msgpack.decode(interval, type=TrafficInterval) == TrafficInterval(10, 3, 1, [1, 2], denied=2)
+    assert msgspec.msgpack.decode(interval, type=older) == older(10, 3, 1, [1, 2])
+
+
 def test_pinned_report_of_protocol_20_is_decoded() -> None:
     assert msgspec.msgpack.decode(bytes.fromhex("9355c2c3"), type=StatsRequest) == StatsRequest(with_report=True)
     report = bytes.fromhex(

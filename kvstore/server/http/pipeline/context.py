@@ -34,6 +34,7 @@ from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import AnyRequest, FastRequest
 from kvstore.server.http.responses.problems import Problem, adjust_for_overload, warn_of_earlier_attempt
 from kvstore.server.http.responses.response import LARGE_BODY_BYTES, Response
+from kvstore.server.metrics import INVALID_OPERATION
 
 REQUEST_ID = istr("X-Request-Id")
 _VALID_REQUEST_ID = re.compile(r"[A-Za-z0-9._:/+=@-]{1,64}", re.ASCII)
@@ -88,8 +89,9 @@ class RequestContext:
 
     __slots__ = ("_dispatcher", "_idempotency", "_on_response", "_received_s", "_reservation", "admission",
                  "audit_entries", "body", "body_bytes", "caller", "client", "counts_as_latency", "ended_s", "is_call",
-                 "is_offline", "key_use", "level", "name", "params", "parse_cache", "query", "request", "request_id",
-                 "route", "service", "session", "started_s", "token_refresh_succeeded", "traced_keys")  # fmt: skip
+                 "is_offline", "key_use", "level", "name", "operation", "operation_status", "params", "parse_cache",
+                 "query", "request", "request_id", "route", "service", "session", "started_s",
+                 "token_refresh_succeeded", "traced_keys")  # fmt: skip
 
     name: Any
     """The decoded key or name in the path. The dispatcher sets it only for routes that have `parse_name`."""
@@ -135,6 +137,10 @@ class RequestContext:
         self._received_s: float | None = None
         self.level = ""
         """The consistency level of the request, or empty if its route has none."""
+        self.operation = INVALID_OPERATION
+        """The name under which the request is counted. The dispatcher takes it from the route, before any check."""
+        self.operation_status = 0
+        """The status under which the operation is counted, or 0 for the status of the response."""
         self.counts_as_latency = True
         """Whether the request's duration is a measure of the node's load. Only exclude_from_latency() changes it."""
         self.body_bytes = 0

@@ -12,6 +12,7 @@ import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
 from functools import partial
+from http import HTTPStatus
 from time import monotonic
 from typing import Protocol
 
@@ -46,7 +47,7 @@ from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import AnyRequest, FastRequest
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, http_date
-from kvstore.server.metrics import VERSION
+from kvstore.server.metrics import CLIENT_CLOSED, INVALID_OPERATION, NO_OPERATION, VERSION
 from kvstore.server.tracing import request_trace
 
 OFFER_CHECK_MS = 200
@@ -113,7 +114,7 @@ class Dispatcher:
         """True while the node shuts down. Every response then has a KV-Stopping header and closes its connection."""
         self.last_data_request_s = float("-inf")
         """When the draining node last served a request for keys or locks, as opposed to a health or status request."""
-        self._rejections: RejectionSender = RejectionSender(self, log_requests)
+        self._rejections: RejectionSender = RejectionSender(self, routes, log_requests)
         self.reject: Callable[[RequestContext, Exception], None] = self._rejections.reject
         """Ends a request with the response for an exception. Every exception of a handler must end up here."""
         self.finish_hooks: list[FinishHook] = []
@@ -138,14 +139,16 @@ class Dispatcher:
 
         Raises KvstoreError, OverloadRejection or TokenRefreshNeeded.
         """
-        if _GUARD_PASSED not in context.parse_cache:
-            self._guard.check(request)
-            context.parse_cache[_GUARD_PASSED] = True
         path, _, query = request.raw_path.partition("?")
         by_method, name = self._routes.find(path)
         route = by_method.get(request.method)
         if route is None:
+            self._guard.check(request)
             raise no_route_problem(request.method, by_method)
+        context.operation = route.operation
+        if _GUARD_PASSED not in context.parse_cache:
+            self._guard.check(request)
+            context.parse_cache[_GUARD_PASSED] = True
         context.query = query
         if self._access is not None:
             self._access.check(context, route, name)
@@ -249,6 +252,7 @@ class Dispatcher:
     async def _admit_and_handle(self, context: RequestContext) -> Response | None:
         request = context.request = to_origin_form(context.aiohttp_request, self.service.scheme)
         if (cors := self._guard.cors) is not None and (preflight := cors.preflight_response(request)) is not None:
+            context.operation = NO_OPERATION
             self._guard.check(request)
             return preflight
         route = self.admit(context, request)
@@ -268,7 +272,7 @@ class Dispatcher:
         request_id = self.next_request_id()
         response = render_problem(problem, self._view, line.method, line.path, request_id)
         response.common_headers = self._common_headers(request_id)
-        self._metrics.count_request("none", "", response.status, 0.0)
+        self._metrics.count_request("none", "", response.status, INVALID_OPERATION, 0, None)
         return response
 
     # -- The end of a request ----------------------------------------------------------------------------------------
@@ -293,9 +297,20 @@ class Dispatcher:
             context.ended_s = self.clock()
             took_s = context.ended_s - context.started_s
             latency_s = took_s if context.counts_as_latency else None
-            self._metrics.count_request(context.request.method, context.level, response.status, latency_s)
+            level = context.level
+            if not level and response.status >= HTTPStatus.BAD_REQUEST:
+                level = self._rejections.level_of(context.request)
+                if level or context.route is None:  # Rejections are quick, and would make a failing node look fast.
+                    latency_s = None
+            self._metrics.count_request(
+                context.request.method, level, response.status, context.operation, context.operation_status, latency_s
+            )
             if self._observer is not None and took_s >= self._observer.threshold_s:
                 call_safely(self._observer.request_finished, context, response)
+        else:
+            self._metrics.count_request(
+                context.request.method, context.level, CLIENT_CLOSED, context.operation, 0, None
+            )
         for hook in self.finish_hooks:
             hook(context, response)
 

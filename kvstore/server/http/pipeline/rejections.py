@@ -13,16 +13,19 @@ from typing import NamedTuple
 
 from kvstore.api.headers.rate_limits import RENEWAL
 from kvstore.api.paths import COUNT, KEYS, LISTING, REGISTRATION
+from kvstore.errors import KvstoreError
 from kvstore.server.auth.failed_attempts import FailedAttempts
 from kvstore.server.http.access.authorization import InvalidToken
 from kvstore.server.http.admission.overload import OVERLOADED_DETAIL, OverloadRejection
 from kvstore.server.http.admission.rate_limits import RateLimited
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
-from kvstore.server.http.parsing.parameters import timeout_in_query
+from kvstore.server.http.parsing.parameters import ANY_DEFAULTS, timeout_in_query
 from kvstore.server.http.pipeline.context import REQUEST_ID, ClientInfo, OnResponse, RequestContext, RequestOwner
 from kvstore.server.http.pipeline.errors import render_problem
 from kvstore.server.http.pipeline.paced_responses import WAIT_S_MAX, PacedResponses
-from kvstore.server.http.request_types import FastRequest
+from kvstore.server.http.pipeline.route import Route
+from kvstore.server.http.pipeline.route_table import RouteTable
+from kvstore.server.http.request_types import AnyRequest, FastRequest
 from kvstore.server.http.responses.problems import overloaded
 from kvstore.server.http.responses.response import PrebuiltResponse, Response
 
@@ -48,6 +51,7 @@ class CachedRejection(NamedTuple):
     rejects_again: RejectsAgain
     path: str
     """The start of the path. Other routes share the parse cache, and must not get this response."""
+    route: Route[RequestContext]
     status: int
     parts: list[bytes]
     """The bytes of the response, split where the request id must be inserted. All generated ids have the same length,
@@ -59,9 +63,10 @@ class CachedRejection(NamedTuple):
 class RejectionSender:
     """Sends error responses. It may delay a 401 to slow down token guessing, or a 429 or 503 to slow down retries."""
 
-    def __init__(self, dispatcher: RequestOwner, log_requests: bool) -> None:
+    def __init__(self, dispatcher: RequestOwner, routes: RouteTable, log_requests: bool) -> None:
         service = dispatcher.service
         self._dispatcher = dispatcher
+        self._routes = routes
         self._view = service.view
         self._metrics = service.metrics
         self._overload = service.overload
@@ -91,13 +96,37 @@ class RejectionSender:
         is_usable = now_s <= cached.until_s and request.raw_path.startswith(cached.path) and not dispatcher.draining
         if not (is_usable and cached.rejects_again(now_s, client.is_overdue)):
             return False
-        self._metrics.count_request(request.method, "", cached.status, None)
+        level = self._level_on(cached.route, request)
+        self._metrics.count_request(request.method, level, cached.status, cached.route.operation, 0, None)
         response = PrebuiltResponse(dispatcher.next_request_id().encode().join(cached.parts))
         if cached.status == RATE_LIMITED_STATUS and _has_time_for_pacing(request):
             self._paced.add(partial(on_response, response))
         else:
             on_response(response)
         return True
+
+    def level_of(self, request: AnyRequest) -> str:
+        """Return the consistency level under which to count a request that was rejected before its level was chosen."""
+        route = self._route_of(request)
+        return "" if route is None else self._level_on(route, request)
+
+    def _route_of(self, request: AnyRequest) -> Route[RequestContext] | None:
+        by_method, _ = self._routes.find(request.raw_path.partition("?")[0])
+        return by_method.get(request.method)
+
+    def _level_on(self, route: Route[RequestContext], request: AnyRequest) -> str:
+        """Return the level at which a request would have run, or an empty string if that is not known.
+
+        Policies are not looked up, because the statistics would reveal them to a caller who may not use their keys.
+        """
+        if not route.query_parser.has_level:
+            return ""
+        defaults = ANY_DEFAULTS if self._view.policies.consistency.prefixes else None
+        try:
+            params = route.query_parser.parse(request.raw_path.partition("?")[2], self._view.topology.n, defaults)
+        except KvstoreError:
+            return ""
+        return params.level if defaults is None or "consistency" in params.named else ""
 
     def _reject_invalid_token(self, context: RequestContext, error: InvalidToken) -> None:
         """Send a 401 response, delayed if the client's address has recently sent several invalid access tokens."""
@@ -158,7 +187,10 @@ class RejectionSender:
             return
         parts = response.serialize(request).split(context.request_id.encode())
         until_s = context.started_s + CACHED_REJECTION_S
-        request.parse_cache[request.method] = CachedRejection(rejects_again, path, response.status, parts, until_s)
+        route = self._route_of(request)
+        assert route is not None
+        cached = CachedRejection(rejects_again, path, route, response.status, parts, until_s)
+        request.parse_cache[request.method] = cached
 
 
 def _has_time_for_pacing(request: FastRequest) -> bool:

@@ -22,6 +22,8 @@ HeaderCheck = Callable[[Headers], None]
 class Route[Context](ProtectedRoute):
     """The handler for one HTTP method of one path, and the checks that a request must pass before the handler runs."""
 
+    operation: str
+    """The name under which the route's requests are counted; see ../operation_names.py."""
     serve: Serve[Context]
     """The handler. It returns the response, or None if it will send the response through the RequestContext."""
     check_headers: HeaderCheck | None = None

@@ -10,17 +10,18 @@ from kvstore.server.metrics import LATENCY_BOUNDS_S, Metrics
 def test_latencies_fall_into_cumulative_buckets() -> None:
     metrics = Metrics()
     for seconds in (0.0, LATENCY_BOUNDS_S[0], 0.003, 100.0):
-        metrics.count_request("GET", "weak", 200, seconds)
+        metrics.count_request("GET", "weak", 200, "get", 0, seconds)
     lines = metrics.exposition().decode().splitlines()
     for bound, count in (("0.0005", 2), ("0.0025", 2), ("0.005", 3), ("60.0", 3), ("+Inf", 4)):
         line = f'kvstore_request_seconds_bucket{{le="{bound}",level="weak",method="GET"}} {count}.0'
         assert line in lines, line
+        assert f'kvstore_operation_seconds_bucket{{le="{bound}",level="weak",operation="get"}} {count}.0' in lines
 
 
 def test_unknown_http_methods_share_one_series() -> None:
     metrics = Metrics()
     for method in ("BREW", "STEEP", "BREW"):
-        metrics.count_request(method, "", 405, 0.0)
+        metrics.count_request(method, "", 405, "invalid", 0, 0.0)
     assert b'kvstore_requests_total{level="",method="other",status="405"} 3.0' in metrics.exposition()
 
 

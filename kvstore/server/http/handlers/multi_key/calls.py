@@ -24,6 +24,7 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.request_types import AnyRequest, FastRequest
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import NOSNIFF, Response
+from kvstore.server.metrics import NO_OPERATION
 
 BODY_BYTES_MAX = 4 << 20
 """The size limit of the body of POST /v1/calls. It fits the maximum number of sub-requests, each with the largest
@@ -108,6 +109,7 @@ class _SharedRequest:
         parse_caches: defaultdict[tuple[str | None, ...], dict[Any, Any]] = defaultdict(dict)
         # Admission control measures the latency of each call, so it must ignore the shared request.
         context.exclude_from_latency()
+        context.operation = NO_OPERATION  # From here on, each call is counted under its own operation.
         self._running = len(calls)
         for index, call in enumerate(calls):
             headers = CIMultiDict(inherited | call.headers)

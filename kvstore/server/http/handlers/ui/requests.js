@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { outageCard } from "./availability.js";
-import { trafficCharts } from "./charts.js";
+import { restartNote, trafficCharts } from "./charts.js";
 import { badge, card, cards, heading, literal, note, p, propertyList, table } from "./dom.js";
 import { millis, number } from "./format.js";
 import { live } from "./live.js";
@@ -42,13 +42,18 @@ async function byToken() {
 }
 
 async function draw() {
-  const { members, slow } = await get("/v1/stats");
+  const stats = await get("/v1/stats");
+  const { members, slow } = stats;
   const reporting = members.filter((member) => member.figures);
   const traffic = reporting.flatMap(({ name, figures }) => figures.requests.map((entry) => ({ name, ...entry })));
   const seconds = Math.max(0, ...reporting.map(({ figures }) => figures.window_s));
   return [
     note(`Requests of the last ${Math.floor(seconds)} s, as measured by the node that received each request.`),
-    cards(LEVELS.map((level) => summary(level, traffic.filter((entry) => entry.level === level)))),
+    restartNote(stats),
+    cards(
+      summary("All requests", traffic),
+      LEVELS.map((level) => summary(level, traffic.filter((entry) => entry.level === level))),
+    ),
     heading("By consistency level, operation and node"),
     traffic.length ? byLevel(traffic) : p("No recent requests."),
     heading("Round trips between members"),
@@ -60,15 +65,16 @@ async function draw() {
   ];
 }
 
-function summary(level, traffic) {
+function summary(title, traffic) {
   const all = (field) => traffic.flatMap((entry) => entry[field] ?? []);
   const sum = (field) => all(field).reduce((a, b) => a + b, 0);
   const worst = (field) => (all(field).length ? millis(Math.max(...all(field))) : "–");
-  return card(sum("errors") ? "bad" : "", level, propertyList({
+  return card(sum("errors") ? "bad" : "", title, propertyList({
     "Requests/s": number(sum("per_s")),
     "Worst median": worst("p50_ms"),
     "Worst p99": worst("p99_ms"),
     Failed: number(sum("errors")),
+    Denied: number(sum("denied")),
   }));
 }
 
@@ -77,14 +83,15 @@ function byLevel(traffic) {
   const rank = (entry) => [...LEVELS, ""].indexOf(entry.level);
   traffic.sort((a, b) => rank(a) - rank(b) || a.operation.localeCompare(b.operation));
   const row = (entry) => [
-    `${entry.level} ${entry.operation}`,
+    `${entry.level} ${entry.operation}`.trim(),
     entry.name,
     number(entry.per_s),
     drawLatency(entry.p50_ms),
     drawLatency(entry.p99_ms),
     entry.errors ? badge("bad", number(entry.errors)) : "0",
+    entry.denied ? badge("warn", number(entry.denied)) : "0",
   ];
-  return table(["Request", "Node", "Per second", "Median", "p99", "Failed"], traffic.map(row));
+  return table(["Request", "Node", "Per second", "Median", "p99", "Failed", "Denied"], traffic.map(row));
 }
 
 function roundTrips(members, reporting) {

@@ -80,7 +80,8 @@ async def test_rejection_is_the_same_with_and_without_cached_headers(saturated_n
     assert all(len(found) == 2 and found[0] == found[1] for found in ids)
     assert len({found[0] for found in ids}) == 3
     assert metric(saturated_node, 'kvstore_requests_refused_total{reason="slow"}') == 4
-    assert metric(saturated_node, 'kvstore_requests_total{level="",method="PUT",status="503"}') == 4
+    assert metric(saturated_node, 'kvstore_requests_total{level="strong",method="PUT",status="503"}') == 4
+    assert metric(saturated_node, 'kvstore_operations_total{level="strong",operation="put",status="503"}') == 4
 
 
 async def test_reads_are_admitted_while_writes_are_rejected(saturated_node: HttpNode) -> None:
