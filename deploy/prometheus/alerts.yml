@@ -70,8 +70,8 @@ groups:
 
       - alert: KvstoreRequestsFail
         expr: |
-          sum by (job, instance) (rate(kvstore_requests_total{level!="",status=~"5.."}[2m]))
-          / sum by (job, instance) (rate(kvstore_requests_total{level!=""}[2m])) > 0.01
+          sum by (job, instance) (rate(kvstore_operations_total{status=~"5.."}[2m]))
+          / sum by (job, instance) (rate(kvstore_operations_total[2m])) > 0.01
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -24,8 +24,9 @@ SERIES = {
     'kvstore_peer_up{peer="n2"}': ("1+0", "0+0", "PeerUnheard"),
     'kvstore_link_broken{source="n1",peer="n2"}': ("0+0", "1+0", "LinkBroken"),
     'kvstore_member_sick{member="n2",cause="starved"}': ("1 0+0", "1+0", "MemberSick"),
-    'kvstore_requests_total{level="strong",status="200"}': ("0+1000", "0+1", "RequestsFail"),
-    'kvstore_requests_total{level="strong",status="504"}': ("0+1", "0+50", "RequestsFail"),
+    'kvstore_operations_total{operation="get",status="200"}': ("0+1000", "0+1", "RequestsFail"),
+    'kvstore_operations_total{operation="lock show",status="503"}': ("0+1", "0+50", "RequestsFail"),
+    'kvstore_operations_total{operation="get",status="429"}': ("0+0", "0+600", ""),
     'kvstore_requests_total{status="503"}': ("0+0", "0+60", ""),  # responses of /readyz
     'kvstore_lock_requests_total{outcome="quorum-unavailable"}': ("3+0", "0+1", "LocksFail"),
     'kvstore_request_seconds_bucket{level="weak",le="0.5"}': ("0+999", "0+900", "RequestsSlow"),
