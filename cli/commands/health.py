@@ -20,8 +20,9 @@ from kvstore.api.paths import CLUSTER_HEALTH
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import TOKEN_ADVICE, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import connection_options
+from kvstore.cli.common.options import connection_options, output_option
 from kvstore.cli.common.signals import run
+from kvstore.cli.common.terminal.error_output import report_error, wants_json_errors
 from kvstore.cli.common.terminal.output import escape_unprintable, note
 from kvstore.errors import NotAllowed
 from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, LocalNodeAccess, http_get, parse_readiness
@@ -48,6 +49,7 @@ class _Answer(NamedTuple):
     "--without-zone", multiple=True, metavar="ZONE", help="With --cluster, leave out this zone's members. Repeatable."
 )
 @connection_options
+@output_option("With json, print a failed check as a JSON error.")
 @click.pass_obj
 def health_command(options: CliOptions, cluster: bool, without: Sequence[str], without_zone: Sequence[str]) -> ExitCode:
     """Check that every endpoint is ready to serve requests.
@@ -68,17 +70,26 @@ def health_command(options: CliOptions, cluster: bool, without: Sequence[str], w
         raise click.UsageError("--without and --without-zone need --cluster.")
     if not options.targets_cluster:
         return _check_store(options)
-    code = ExitCode.DONE
+    code, reasons = ExitCode.DONE, []
     for endpoint in map(without_user, options.endpoints):
         status, body = _fetch(endpoint, "/readyz", PROBE_TIMEOUT_S, options)
         if (reason := parse_readiness(status, body)) is None:
             continue
         if status in _AUTH_FAILURE_STATUSES:
-            note(f"{endpoint} denied the readiness check: {reason.rstrip('.')}; {TOKEN_ADVICE}")
+            reasons.append(f"{endpoint} denied the readiness check: {reason.rstrip('.')}; {TOKEN_ADVICE}")
             code = ExitCode.NOT_ALLOWED
         else:
-            note(f"{endpoint} is not ready: {reason}")
+            reasons.append(f"{endpoint} is not ready: {reason}")
             code = max(code, ExitCode.NOT_APPLIED)
+    return _report(reasons, code)
+
+
+def _report(lines: Sequence[str], code: ExitCode) -> ExitCode:
+    """Print the result of a check on stderr, and return its exit code. With `-o json`, a failure is one JSON error."""
+    if code is not ExitCode.DONE and wants_json_errors():
+        report_error("\n".join(lines), code)
+    elif lines:
+        note("\n".join(lines))
     return code
 
 
@@ -94,10 +105,9 @@ def _check_cluster(options: CliOptions, left_out: dict[str, Sequence[str]]) -> E
             answers = [answer]
             break
         answers.append(answer)
-    for answer in answers:
-        note(escape_unprintable(answer.text))
     codes = {answer.code for answer in answers}
-    return ExitCode.NOT_ALLOWED if ExitCode.NOT_ALLOWED in codes else min(codes)
+    code = ExitCode.NOT_ALLOWED if ExitCode.NOT_ALLOWED in codes else min(codes)
+    return _report([escape_unprintable(answer.text) for answer in answers], code)
 
 
 def _parse_answer(endpoint: str, status: int, body: bytes) -> _Answer:
@@ -131,12 +141,13 @@ def _check_store(options: CliOptions) -> ExitCode:
         file = effective_options.chosen_file()
         members = effective_options.members if file is None else [f"file:{os.path.abspath(file)}"]
         errors = run(probe_members(members, effective_options.credentials))
-    code = ExitCode.DONE
+    code, reasons = ExitCode.DONE, []
     for member, error in errors.items():
         is_denied = isinstance(error, NotAllowed)
-        note(f"{without_user(member)} {'denied the readiness check' if is_denied else 'is not ready'}: {error}")
+        failure = "denied the readiness check" if is_denied else "is not ready"
+        reasons.append(f"{without_user(member)} {failure}: {error}")
         code = max(code, ExitCode.NOT_ALLOWED if is_denied else ExitCode.NOT_APPLIED)
-    return code
+    return _report(reasons, code)
 
 
 def _fetch(endpoint: str, path: str, timeout_s: float, options: CliOptions) -> tuple[int, bytes]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 from pathlib import Path
 
 import pytest
@@ -55,6 +56,17 @@ def test_only_the_format_of_an_error_changes(cli: Cli, command: str, code: str, 
 def test_the_format_may_follow_a_usage_error(cli: Cli, options: str, variable: str, is_json: bool) -> None:
     result = cli("get", "--nonsense", *options.split(), KVSTORE_OUTPUT=variable)
     assert (result.code, result.err.startswith("{")) == (2, is_json)
+
+
+@pytest.mark.parametrize("options", [(), ("--cluster",)])
+def test_failed_health_check_is_one_json_error(options: tuple[str, ...]) -> None:
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        endpoint = f"127.0.0.1:{refusing.getsockname()[1]}"
+        result = Cli([endpoint])("health", *options, "-o", "json")
+    error = json.loads(result.err)
+    assert (result.code, result.out, error["exit_code"]) == (5, b"", 5)
+    assert endpoint in error["detail"]
 
 
 @pytest.mark.extended
