@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from kvstore.api.bodies.copy_state import PROMOTION_KEY, Promotion
 from kvstore.api.bodies.stats_report import StatsReport
+from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.problems import MemberReport
@@ -35,6 +36,21 @@ class ClusterFacts(NamedTuple):
     are_tokens_current: bool
     is_promoted: bool | None
     """None if no majority has replied."""
+
+    def staged_steps(self) -> list[str] | None:
+        """Return the staged membership steps, or None if no majority has reported them.
+
+        Unlike a request for the plan, this needs no consensus round and measures no partitions.
+        """
+        accepted = [report.staged for report in self.reports.values() if report.staged is not None]
+        if len(accepted) < majority(len(self.stats.members)):
+            return None
+        return max(accepted, key=lambda staged: (staged.epoch, staged.ballot)).steps
+
+    def stored_keys(self) -> dict[str, dict[str, int]]:
+        """Return the number of keys and their bytes for each member that has counted them."""
+        amounts = {name: report.stored for name, report in self.reports.items() if report.stored is not None}
+        return {name: {"keys": amount.count, "bytes": amount.bytes} for name, amount in amounts.items()}
 
 
 class ProblemCollector:
