@@ -141,7 +141,7 @@ class RequestDispatcher:
             (ReadQuotaUsage, _inline(node.quotas.handle)),
             (ForgetReads, _inline(node.router.bounded_reads.handle)),
             (StatsRequest, self._in_task(self._send_stats, "send statistics")),
-            (ReadHotKeys, _inline(lambda request: self.find_hot_keys(request))),  # noqa: PLW0108 - it is set later
+            (ReadHotKeys, _inline(self._send_hot_keys)),
             (ReadRowSizes, self._in_task(partial(serve_row_sizes, node.services, node.traffic), "send row sizes")),
             (FetchSpans, self._in_task(node.tracer.handle, "send trace spans")),
         ]
@@ -210,6 +210,9 @@ class RequestDispatcher:
         else:
             sample = await self.collect_stats(request.with_traffic)
             respond(token, StatsReply(sample, self.report_problems() if request.with_report else None))
+
+    def _send_hot_keys(self, request: ReadHotKeys, respond: Respond, token: int) -> None:
+        respond(token, self.find_hot_keys(request))
 
     async def _scan(self, scan: Scan | ReadRange, respond: Respond, token: int) -> None:
         allows_unverified = isinstance(scan, ReadRange) and scan.allows_unverified

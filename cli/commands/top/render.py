@@ -8,7 +8,9 @@ from textwrap import wrap
 from rich.filesize import decimal
 from rich.text import Text
 
+from kvstore.api.bodies.hot_keys import HotKeysReport
 from kvstore.api.bodies.stats_report import MemberStats, StatsReport, StatsStatus
+from kvstore.cli.commands.top.hot_keys import render_hot_keys
 from kvstore.cli.common.terminal.output import escape_unprintable
 from kvstore.cli.common.terminal.table import Row, table_lines, table_width
 from kvstore.cluster.model.stats import TrafficStats
@@ -29,8 +31,10 @@ _NO_STATS_REASONS: Mapping[StatsStatus, str] = {
 }
 
 
-def render_report(report: StatsReport, width: int) -> Text:
+def render_report(report: StatsReport | HotKeysReport, width: int) -> Text:
     """Return the whole screen for one report. The warnings come first, because a small terminal cuts off the end."""
+    if isinstance(report, HotKeysReport):
+        return render_hot_keys(report, width)
     title = f"The last 10 s, as reported by {report.node}. Times are in ms."
     sentences = [(title, "dim"), *_findings(report), *_restart_notices(report)]
     slow = {entry.member for entry in report.slow}

@@ -8,6 +8,7 @@ from typing import Any
 from kvstore.api import paths
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.api.operations import ATOMIC, ATOMIC_PATHS, CHANGES, DELETE, GET, PUT, TOUCH, OperationSpec
+from kvstore.cluster.model.hot_keys import NameKind
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.authorization import Requirement, Scope, permissions_of
 from kvstore.server.http.admission.overload import NODE, VITAL
@@ -44,12 +45,19 @@ from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.response import Response
 from kvstore.server.metrics import Metrics
+from kvstore.server.stats.key_sample import Access
 
 KEY_HISTORY, ONE_SNAPSHOT, ONE_TOKEN = f"{paths.HISTORY}/", f"{paths.SNAPSHOTS}/", f"{paths.TOKENS}/"
 KEY_PREFIXES = (paths.KEYS, *ATOMIC_PATHS, KEY_HISTORY)
 """The path prefixes that are followed by a key."""
 NAME_PREFIXES = (paths.LOCKS, paths.BREAK_LOCK, paths.VOTES, paths.ELECTIONS, paths.OBSERVE, ONE_SNAPSHOT, ONE_TOKEN)
 """The path prefixes that are followed by a name, such as a lock name."""
+_SAMPLED_KINDS: dict[str, NameKind] = {
+    **dict.fromkeys(KEY_PREFIXES, "key"),
+    **dict.fromkeys((paths.LOCKS, paths.BREAK_LOCK, paths.ELECTIONS, paths.OBSERVE), "lock"),
+    paths.VOTES: "vote",
+}
+"""The path prefixes whose key or name counts in the sample of hot keys."""
 
 LOCK = Requirement(Scope.NAME, (Permission.LOCK,))
 ADMIN_NAME = Requirement(Scope.NAME, (Permission.ADMIN,))
@@ -131,6 +139,8 @@ class _Routes:
     ) -> None:
         """Add a route. A GET route also serves HEAD. `parser` names a query parser, and Route describes the rest."""
         parse_name = decode_key if path in KEY_PREFIXES else decode_name if path in NAME_PREFIXES else None
+        if path in _SAMPLED_KINDS:
+            options["access"] = Access(_SAMPLED_KINDS[path], is_write=method != "GET")
         if self._parsers[parser].has_level:
             options["find_key_use"] = _KEY_USES[parser]
         route = Route(
@@ -261,6 +271,7 @@ def _add_cluster_routes(routes: _Routes) -> None:
     add("POST", "/v1/repair", status.repair, ADMIN, parser="repair")
     add("GET", paths.STATS, status.stats, ANY_TOKEN)
     add("GET", f"{paths.STATS}/history", status.recent_traffic, ANY_TOKEN)
+    add("GET", paths.HOT_KEYS, status.hot_keys, ANY_TOKEN)
     add("GET", f"{paths.STATS}/tokens", tokens.stats, ADMIN)
 
     add = partial(routes.add, kind=NODE, check=_optional_body)

@@ -97,6 +97,7 @@ class Dispatcher:
         self._bodies = service.bodies
         self._access = service.access
         self._rates = service.rates
+        self._sample_key = service.key_sample.add
         self.anonymous_caller = AUTH_DISABLED if service.access is None else UNAUTHENTICATED
         """The identity of a request until its access token is checked. It has all permissions if authentication is off.
         """
@@ -126,7 +127,7 @@ class Dispatcher:
         if guard.cors is not None:
             self.finish_hooks.append(partial(_add_cors_headers, guard.cors))
 
-    def admit(self, context: RequestContext, request: AnyRequest) -> Route[RequestContext]:
+    def admit(self, context: RequestContext, request: AnyRequest) -> Route[RequestContext]:  # noqa: PLR0912 - a helper would cost every request a call
         """Run the checks that every request must pass, and return the request's route. The checks are, in order:
 
         1. The HTTP version, framing, Host and Origin are acceptable.
@@ -165,6 +166,8 @@ class Dispatcher:
             context.parse_cache[route.check_headers] = True
         if route.parse_name is not None:
             context.name = route.parse_name(name)
+            if route.access is not None:
+                self._sample_key(route.access, context.name)
         if self._policies.consistency.prefixes and route.find_key_use is not None:
             params = route.query_parser.parse(query, self._view.topology.n, ANY_DEFAULTS)
             key = context.name if route.parse_name is not None else None

@@ -11,6 +11,7 @@ from kvstore.server.http.access.authorization import ProtectedRoute
 from kvstore.server.http.parsing.key_uses import FindKeyUse
 from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.response import Response
+from kvstore.server.stats.key_sample import Access
 
 Context = TypeVar("Context")
 """This is always RequestContext, which refers to its route and therefore cannot be imported here."""
@@ -39,6 +40,8 @@ class Route[Context](ProtectedRoute):
     """
     find_key_use: FindKeyUse | None = None
     """Finds the keys whose policies apply. Every route with a consistency level has it."""
+    access: Access | None = None
+    """How the key or name in the path counts in the sample of hot keys, or None if it does not count."""
     is_rate_limited: bool = True
     """Whether a request counts against its token's rate limit. A request of the kind VITAL never does."""
     renewal: Route[Context] | None = None

@@ -22,6 +22,7 @@ from kvstore.server.http.access.identification import identity_header
 from kvstore.server.http.handlers.admin.cluster_health import cluster_health
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
+from kvstore.server.http.responses.failures import require_upgraded_members
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 from kvstore.server.member.cluster_operations import Unreachable
@@ -88,6 +89,7 @@ async def overview(context: RequestContext) -> Response:
     fields["health"] = to_builtins(cluster_health(service.view, availability, facts))
     as_member = None if service.view.is_outside_cluster else availability
     problems = service.problem_presenter.present(fields, facts, as_member, context.caller, service.wall_ms())
+    fields |= {"stored": facts.stored_keys(), "staged": facts.staged_steps()}
     return json_response(
         fields | {"problems": problems, "promoted": facts.is_promoted, "reported_by": [*facts.reports]}
     )
@@ -127,6 +129,13 @@ async def recent_traffic(context: RequestContext) -> Response:
     """Handle GET /v1/stats/history: respond with the cluster's request rate, latency and errors for 15 minutes."""
     report = await context.service.cluster.stats(with_traffic=True)
     return json_response(asdict(cluster_traffic(report.members, context.service.wall_ms() / 1000)))
+
+
+async def hot_keys(context: RequestContext) -> Response:
+    """Handle GET /v1/stats/keys: respond with the cluster's busiest keys and prefixes that the caller may read."""
+    require_upgraded_members(context.service.view, "the list of hot keys")
+    context.exclude_from_latency()  # Waiting for a hung member does not show that this node is overloaded.
+    return json_response(await context.service.cluster.hot_keys(context.caller.permissions))
 
 
 async def preference_lists(context: RequestContext) -> Response:

@@ -5,9 +5,10 @@ import { outageCard } from "./availability.js";
 import { restartNote, trafficCharts } from "./charts.js";
 import { badge, card, cards, heading, literal, note, p, propertyList, table } from "./dom.js";
 import { millis, number } from "./format.js";
+import { hotKeys } from "./hot-keys.js";
 import { live } from "./live.js";
 import { timeBars } from "./members.js";
-import { isAdmin } from "./permissions.js";
+import { isAdmin, maySome } from "./permissions.js";
 
 const LEVELS = ["strong", "weak", "eventual"];
 /** Why a member has no statistics, for each `state` in /v1/stats. */
@@ -23,6 +24,10 @@ export const requestsPage = (_, caller) => [
   live("History", trafficCharts, { isMinor: true }),
   heading("Now"),
   live("Requests", draw, { isMinor: true }),
+  (maySome(caller, "read") || maySome(caller, "lock")) && [
+    heading("Hot keys"),
+    live("Hot keys", hotKeys, { isMinor: true }),
+  ],
   isAdmin(caller) && [heading("By token"), live("Tokens", byToken)],
 ];
 

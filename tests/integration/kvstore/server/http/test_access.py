@@ -71,7 +71,7 @@ def required_permission(method: str, path: str) -> str | None:
         return "read:app" if method in ("GET", "HEAD") else "write:app"
     if path.startswith("/v1/copy-"):
         return "write:app" if method == "PUT" else "read:app"
-    if path in ("/v1/cluster/health", "/v1/cluster/homes", "/v1/stats/history"):
+    if path in ("/v1/cluster/health", "/v1/cluster/homes", "/v1/stats/history", "/v1/stats/keys"):
         return None
     if path.startswith(("/v1/replicas", "/v1/changes", "/v1/usage")) or (
         path.startswith("/v1/history") and method != "DELETE"
