@@ -19,8 +19,9 @@ export async function trafficCharts() {
   const { points, missing, interval_s: intervalS } = history;
   const peak = (field) => Math.max(0, ...points.map((point) => point[field] ?? 0));
   const sum = (field) => points.reduce((total, point) => total + (point[field] ?? 0), 0);
-  const denied = h("b", { className: "denied" }, `${number(sum("denied"))} denied`);
-  const errors = [h("b", { className: "errors" }, count(sum("errors"), "failed request")), " and ", denied];
+  const highlight = (field, text) => (sum(field) ? h("b", { className: field }, text) : text);
+  const denied = highlight("denied", `${number(sum("denied"))} denied`);
+  const errors = [highlight("errors", count(sum("errors"), "failed request")), " and ", denied];
   const legend = [h("b", { className: "p50_ms" }, "median"), " and ", h("b", { className: "p99_ms" }, "p99")];
   const latency = peak("p99_ms") ? [legend, `, up to ${millis(peak("p99_ms"))}`] : "No requests";
   return [
