@@ -101,6 +101,17 @@ class TombstoneCollector:
         self._passes = 0
         self.blocked_by: dict[int, str] = {}
         """Why the last attempt to purge tombstones failed, for each partition whose GC this node drives."""
+        self._blocked_epoch = 0
+
+    def obstacles(self) -> list[str]:
+        """Return the reasons in `blocked_by` that may need an operator.
+
+        A membership change only postpones the purge, and the reasons from before its end may name former members.
+        """
+        topology = self._services.topology()
+        if topology.change is not None or topology.epoch != self._blocked_epoch:
+            return []
+        return sorted(set(self.blocked_by.values()) - {MEMBERSHIP_CHANGING})
 
     async def run(self) -> None:
         """Run tombstone GC passes periodically until cancelled."""
@@ -118,6 +129,8 @@ class TombstoneCollector:
         self._passes += 1
         is_full_pass = self._passes % FULL_PASS_EVERY == 0
         topology = services.topology()
+        if topology.epoch != self._blocked_epoch:
+            self.blocked_by, self._blocked_epoch = {}, topology.epoch
         own_partitions = []
         for partition, node_ids in enumerate(topology.replica_ids):
             if services.context.peer_health.primary_of(node_ids) == services.node_id:

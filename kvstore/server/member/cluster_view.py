@@ -90,6 +90,7 @@ class ClusterView:
     """The topology under which this node serves requests."""
     is_outside_cluster: bool
     """True if this node serves no data because it is waiting to join, is about to leave, or was removed."""
+    is_removed: bool
 
     def __init__(
         self,
@@ -100,6 +101,7 @@ class ClusterView:
         is_draining: Callable[[], bool],
     ) -> None:
         self._not_serving_reason = state.not_serving_reason
+        self._membership_state = state
         self._membership = state.membership
         self._cluster = cluster
         self._transport = transport
@@ -126,6 +128,7 @@ class ClusterView:
     def _follow_topology(self) -> None:
         self.topology = self._membership.topology
         self.is_outside_cluster = self._not_serving_reason() is not None
+        self.is_removed = not (self._membership_state.is_member or self._membership_state.is_joining)
 
     def _note_release_change(self, was_open: bool) -> None:
         """Allow a margin, because the previous release accepts a UUID from a client whose clock is far ahead."""
@@ -307,7 +310,7 @@ class ClusterView:
             "anti_entropy_age_s": None if last_s is None else round(self._clock.monotonic_s() - last_s, 1),
             "quarantined": len(cluster.replica.states.corrupt),
             "recovering_partitions": len(cluster.health.recovering),
-            "purge_held_back_by": sorted(set(cluster.tombstone_gc.blocked_by.values())),
+            "purge_held_back_by": cluster.tombstone_gc.obstacles(),
         }
 
     def not_ready_for_weak_reasons(self) -> Sequence[str]:

@@ -38,6 +38,12 @@ class Kind(Enum):
         "See docs/guides/troubleshooting.md#two-clusters-have-formed.",
         opening="Two clusters have formed: ",
     )
+    NODE_REMOVED = _Traits(
+        CRITICAL,
+        "This node was removed",
+        "Use the address of a current member, take this node out of your proxies and endpoints, and stop it.",
+        manual="docs/guides/change-a-cluster.md",
+    )
     NO_QUORUM = _Traits(
         CRITICAL,
         "No quorum",

@@ -36,6 +36,8 @@ def list_problems(
     overview: members.Overview, facts: ClusterFacts, availability: Availability | None, caller: Caller, now_ms: int
 ) -> list[StoreProblem]:
     """`availability` is None on a node that is not a member."""
+    if overview.get("removed"):  # The members no longer talk to this node, so all else that it knows is out of date.
+        return [members.node_removed(overview["node"])]
     problems = by_severity(
         (
             *members.cluster_problems(overview, facts.reports),
@@ -58,7 +60,10 @@ def _member_problems(overview: members.Overview, facts: ClusterFacts) -> Iterato
     reported = [problem for report in facts.reports.values() for problem in report.problems]
     splits = [problem for problem in reported if problem.kind == Kind.TWO_CLUSTERS.label]
     yield from splits[:1]  # Every member reports the same split.
-    yield from (problem for problem in reported if problem not in splits)
+    # This node's advice for a new node wins, because only `overview` has the staged steps.
+    waiting = {each.cause: each for each in (*reported, *members.local_problems(overview)) if _is_admission(each)}
+    yield from waiting.values()
+    yield from (problem for problem in reported if problem not in splits and not _is_admission(problem))
     if (node := overview["node"]) not in facts.reports:
         yield from members.local_problems(overview)
         yield from (members.not_ready(node, reason) for reason in overview["convergence"]["unfit"])
@@ -69,6 +74,10 @@ def _member_problems(overview: members.Overview, facts: ClusterFacts) -> Iterato
     for member in facts.stats.members:
         if member.name in alive and member.state in ("down", "changing"):
             yield Kind.LIST_INCOMPLETE.problem(f"{member.name} did not report its problems.", member=member.name)
+
+
+def _is_admission(problem: StoreProblem) -> bool:
+    return problem.kind == Kind.WAITING_TO_JOIN.label
 
 
 def _performance_problems(overview: members.Overview, facts: ClusterFacts) -> Iterator[StoreProblem]:

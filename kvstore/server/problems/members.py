@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
@@ -16,6 +17,9 @@ Overview = Mapping[str, Any]
 
 def cluster_problems(overview: Overview, reported: Collection[str] = ()) -> Iterator[StoreProblem]:
     """Yield the problems that every member can see. The members in `reported` have described their own health."""
+    if overview.get("removed"):
+        yield node_removed(overview["node"])
+        return
     for member in overview["members"]:
         name = member["name"]
         if RELEASE_TOO_OLD in member.get("unfit", ()):
@@ -55,11 +59,19 @@ def local_problems(overview: Overview) -> Iterator[StoreProblem]:
 
 def _admission_advice(overview: Overview, name: str) -> str:
     """Offer a replacement while a member is down, because a join would leave that member its replicas."""
-    join = f"run: kvstore cluster join {name}"
+    commit = "check `kvstore cluster plan`, and run `kvstore cluster commit`."
+    if any(re.fullmatch(rf"(join|replace \S+) {re.escape(name)}", step) for step in overview.get("staged") or ()):
+        return f"Its admission is staged. To start it, {commit}"
+    join = f"run `kvstore cluster join {name}`. Then {commit}"
     if not (down := [member["name"] for member in overview["members"] if member["state"] == "down"]):
         return f"To admit it, {join}"
     old = down[0] if len(down) == 1 else "MEMBER"
     return f"If it replaces {' or '.join(down)}, run `kvstore cluster replace {old} {name}`. Otherwise, {join}"
+
+
+def node_removed(name: str) -> StoreProblem:
+    kind = Kind.NODE_REMOVED
+    return kind.problem(f"{kind.title}: {name} serves no keys, and does not know the state of the members.")
 
 
 def not_ready(name: str, reason: str, kind: Kind = Kind.MEMBER_NOT_READY, action: str = "") -> StoreProblem:

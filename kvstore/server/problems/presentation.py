@@ -5,6 +5,7 @@ The node that answers derives these fields, so they also cover the problems that
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -88,4 +89,6 @@ def _detail(problem: StoreProblem) -> str:
     names = tuple(f"{name} " for name in (problem.member, problem.token) if name)
     if text != problem.cause and not text.startswith(names):
         text = text[:1].upper() + text[1:]
+    if problem.token:  # Other causes can quote a key that looks like a time.
+        text = re.sub(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)Z", r"\1 \2 UTC", text)
     return f"{text.rstrip('.')}."

@@ -473,7 +473,7 @@ def test_replica_comparison_is_paginated_and_omits_deleted_keys(cluster: Proxied
 
 
 @pytest.mark.extended
-def test_overview_shows_a_slow_node_a_stuck_lock_and_a_stale_replica(page: Page, cluster: ProxiedCluster) -> None:
+def test_overview_shows_a_slow_node_a_contended_lock_and_a_stale_replica(page: Page, cluster: ProxiedCluster) -> None:
     put(cluster, "price", b"old")
     cluster.cut(["n3"], ["n1", "n2"])
     put(cluster, "price", b"new", w="quorum")
@@ -502,10 +502,10 @@ def test_overview_shows_a_slow_node_a_stuck_lock_and_a_stale_replica(page: Page,
         )  # Viewing does not repair.
         page.get_by_role("link", name="price").focus()
         expect(card(page, "Slow member")).to_contain_text("n2 has a slow link")
-        expect(card(page, "1 lock may be stuck")).to_contain_text(f"nightly has been held by {MARKUP}")
+        expect(card(page, "Clients are waiting for 1 lock")).to_contain_text(f"nightly has been held by {MARKUP}")
         expect(page.get_by_role("link", name="price")).to_be_focused()
         follow(page, "nightly")
-        expect(page.locator("tbody td")).to_contain_text(["nightly may be stuck", MARKUP, "worker-8"])
+        expect(page.locator("tbody td")).to_contain_text(["nightly", MARKUP, "worker-8"])
 
         call_as_root(cluster, "PUT", "/v1/locks/nightly", {"token": token})
         follow(page, "Overview")

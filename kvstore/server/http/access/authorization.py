@@ -351,6 +351,12 @@ class AccessControl:
             timeout_s = inf if self.keyring.is_fresh(self._wall_ms()) else timeout_in_query(context.query)
             return TokenRefreshNeeded(self.keyring.request_refresh(timeout_s))
         self.failures["unconfirmed"] += 1
+        if self._view.is_removed:
+            return Problem(
+                "quorum-unavailable",
+                "This node was removed: it is no longer a member of its cluster, so it cannot verify the token. "
+                "Nothing was done. Use the address of a current member.",
+            )
         if context.request.raw_path.startswith(CLUSTER):  # Applications must not be steered to the root token.
             advice = f"To inspect or recover the cluster, use the root token. {advice}"
         return Problem(

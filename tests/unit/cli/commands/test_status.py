@@ -40,7 +40,7 @@ def test_partitions_that_were_never_compared_are_not_shown_as_out_of_sync() -> N
 
 def test_waiting_node_is_offered_as_the_replacement_of_a_member_that_is_down() -> None:
     overview = overview_json("n1", candidates=[{"name": "n4", "peer": "n4:7101"}])
-    assert next(local_problems(overview)).action == "To admit it, run: kvstore cluster join n4"
+    assert next(local_problems(overview)).action.startswith("To admit it, run `kvstore cluster join n4`. Then ")
     overview["members"][2]["state"] = "down"
     assert "`kvstore cluster replace n3 n4`" in next(local_problems(overview)).action
 

@@ -87,9 +87,9 @@ async def overview(context: RequestContext) -> Response:
     fields = to_builtins(describe_cluster(service))
     availability = judge(service.view, facts)
     fields["health"] = to_builtins(cluster_health(service.view, availability, facts))
+    fields |= {"stored": facts.stored_keys(), "staged": facts.staged_steps()}
     as_member = None if service.view.is_outside_cluster else availability
     problems = service.problem_presenter.present(fields, facts, as_member, context.caller, service.wall_ms())
-    fields |= {"stored": facts.stored_keys(), "staged": facts.staged_steps()}
     return json_response(
         fields | {"problems": problems, "promoted": facts.is_promoted, "reported_by": [*facts.reports]}
     )
@@ -111,6 +111,7 @@ def describe_cluster(service: HttpService) -> dict[str, Any]:
         "candidates": [
             {"name": node.name, "peer": node.peer, "zone": node.zone} for node in service.cluster.admin.candidates()
         ],
+        "removed": view.is_removed,
         "placement": view.topology.placement,
         "shared_orders": view.shared_orders,
         "moving": view.topology.moving_partitions,

@@ -1,5 +1,6 @@
 // Shows the node's judgement of whether the cluster serves all keys, and of how many more nodes may fail.
 
+import { requireMember } from "./cluster.js";
 import { card, p } from "./dom.js";
 import { fetchJudgement } from "./problems.js";
 
@@ -18,7 +19,8 @@ export async function availability() {
 
 /** Return a card that names the unavailable nodes and says what follows, or false if all nodes are available. */
 export async function outageCard() {
-  const { tone, text, missing } = await availability();
+  const [status, { tone, text, missing }] = await Promise.all([fetchJudgement(), availability()]);
+  requireMember(status);
   const names = Object.keys(missing);
   if (!names.length) return false;
   const reasons = names.map((name) => p(`${name}: ${missing[name]}.`));

@@ -14,9 +14,10 @@ export async function readStatus(query) {
   return status;
 }
 
-/** Return the response of /v1/cluster. Throws Problem for a removed node, to which all members seem to be down. */
-export async function readCluster() {
-  const status = await readStatus();
+/** Return a status, or throw Problem if it comes from a removed node, to which all members seem to be down. */
+export function requireMember(status) {
   if (!status.removed) return status;
   throw new Problem(503, `This node was removed: ${status.node} is no longer a member. Open the console of a member.`);
 }
+
+export const readCluster = async () => requireMember(await readStatus());

@@ -1,7 +1,8 @@
 // Shows the node's list of problems, which `kvstore status` prints too. The node judges them, and says which belong
 // together.
 
-import { get, shared } from "./api.js";
+import { shared } from "./api.js";
+import { readStatus } from "./cluster.js";
 import { badge, card, code, h, keyed, link, note, p } from "./dom.js";
 import { duration, wholeSeconds } from "./format.js";
 import { mayAll, maySome } from "./permissions.js";
@@ -27,7 +28,7 @@ const LINKS = {
 
 /** Fetch the cluster with its `problems` and its `health`. */
 export const fetchJudgement = shared(async () => {
-  const cluster = await get("/v1/cluster", { problems: true });
+  const cluster = await readStatus({ problems: true });
   return { ...cluster, problems: withSteadyStarts(cluster.problems) };
 });
 
