@@ -91,7 +91,8 @@ def _is_local(problem: StoreProblem, node: str) -> bool:
 def _preference(status: NodeStatus) -> tuple[int, ...]:
     overview = status.overview
     links = overview.raw.get("broken_links", ())
-    return overview.epoch, status.not_ready_reason is None, overview.authentication, len(links)
+    protocol = next((member.protocol or 0 for member in overview.members if member.state == "self"), 0)
+    return overview.epoch, status.not_ready_reason is None, overview.authentication, protocol, len(links)
 
 
 async def _fetch_list(nodes: Nodes, status: NodeStatus) -> ProblemList | None:

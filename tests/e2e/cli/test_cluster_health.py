@@ -121,6 +121,28 @@ def test_one_upgraded_node_judges_the_members_of_the_previous_release(tmp_path: 
         wait_until_may_stop(cluster, "n1")
         assert cluster.terminate("n1") == 0
         assert (check(cluster).code, check(cluster, "--without", "n2").code) == (0, 5)
+        cluster.wait_ready("n3")
+        assert "Under-replicated keys" in Cli(cluster.endpoints)("status").err
+
+
+@pytest.mark.extended
+def test_relay_of_a_broken_link_may_not_stop(tmp_path: Path) -> None:
+    with ProxiedCluster(tmp_path) as cluster:
+        cluster.cut(["n2"], ["n3"])
+        wait_until(lambda: "no direct link" in check(cluster, "--without", "n1").err, "n1 to learn of the link")
+        assert check(cluster, "--without", "n1").code == 5
+        wait_until_may_stop(cluster, "n2")
+
+
+@pytest.mark.extended
+def test_node_that_waits_to_join_gives_no_answer_and_no_gauge(tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path, 1) as cluster:
+        name = cluster.add()
+        result = check(cluster, at=name)
+        assert (result.code, "not a serving member" in result.err) == (5, True)
+        assert check(cluster, at=f"{name} n1").code == 0
+        assert b"\nkvstore_partitions_without_majority " not in get(cluster, name, "/metrics").body
+        assert get(cluster, name, "/v1/cluster?problems=true").status == 200
 
 
 def keep_writing(endpoints: list[str], writer: int, stop: Event) -> dict[str, str]:

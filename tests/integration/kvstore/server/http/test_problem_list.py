@@ -11,6 +11,8 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.cluster.model.policies import POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
+from kvstore.server.member.cluster_operations import ClusterOperations
+from kvstore.server.problems.collector import WAITERS_MAX
 from kvstore.storage.sqlite.open_files import read_failure
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
 from tests.integration.kvstore.server.http.test_token_renewal import call, create, go_to_day, node
@@ -24,6 +26,25 @@ async def kinds(node: HttpNode) -> set[str]:
     return {
         each["kind"] for each in (await call(node, ROOT_TOKEN, "GET", "/v1/cluster?problems=true")).json["problems"]
     }
+
+
+async def test_health_check_is_refused_rather_than_answered_from_an_earlier_collection(node: HttpNode) -> None:
+    assert (await call(node, ROOT_TOKEN, "GET", "/v1/cluster/health")).json["serves_all_keys"]
+    release = asyncio.Event()
+    read_reports = ClusterOperations.member_reports
+
+    async def read_when_released(cluster: ClusterOperations) -> object:
+        await release.wait()
+        return await read_reports(cluster)
+
+    with patch.object(ClusterOperations, "member_reports", read_when_released):
+        checks = [
+            asyncio.create_task(call(node, ROOT_TOKEN, "GET", "/v1/cluster/health")) for _ in range(WAITERS_MAX + 1)
+        ]
+        (first,), others = await asyncio.wait(checks, return_when=asyncio.FIRST_COMPLETED)
+        release.set()
+        assert first.result().json["code"] == "overloaded"
+        assert {response.status for response in await asyncio.gather(*others)} == {200}
 
 
 async def test_old_secret_is_listed_only_while_that_secret_is_in_use(node: HttpNode) -> None:
