@@ -105,11 +105,9 @@ export const get = async (path, query, cancel) => readJson(await send("GET", pat
 /** Send a POST request with a JSON body, and return the JSON body of the response. Throws Problem if it fails. */
 export const post = async (path, query, body, cancel) => readJson(await send("POST", path, query, json(body), cancel));
 
-/** Send a DELETE request and return the JSON body. Throws Problem if the request fails. */
-export const remove = (path, query) => write("DELETE", path, query);
-
 /** Send a change with an optional JSON body, and return the JSON body of the response. Throws Problem if it fails. */
-export const write = async (method, path, query, body) => readJson(await send(method, path, query, body && json(body)));
+export const write = async (method, path, query, body, headers) =>
+  readJson(await send(method, path, query, body && json(body), undefined, headers));
 
 /** A string is taken as JSON that is already encoded. */
 const json = (body) => new Blob([typeof body === "string" ? body : JSON.stringify(body)], { type: "application/json" });

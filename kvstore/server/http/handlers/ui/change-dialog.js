@@ -1,8 +1,8 @@
 // A dialog that sends one change, and stays open if the change fails.
 
 import { postponeSignOut, token } from "./api.js";
-import { confirmAction, failureCard, openDialog, whenClosed } from "./dialog.js";
-import { button, form, h, note, p, row } from "./dom.js";
+import { confirmAction, failureCard, openDialog, showLateFailure, whenClosed } from "./dialog.js";
+import { button, form, h, note, row } from "./dom.js";
 
 /**
  * Resolve to the result of `report`, or to undefined if the dialog is closed without a successful change.
@@ -22,7 +22,7 @@ export async function changeDialog(options) {
   const dialog = openDialog(title, fields);
   let isSending = false;
   let attempt;
-  let unknown = null; // A refused retry does not show whether an earlier attempt was applied.
+  let unknown = null;
 
   function submit() {
     if (isSending) return;
@@ -48,9 +48,7 @@ export async function changeDialog(options) {
       isSending = false;
       problem.message = withLabel(problem);
       if (problem.isUnknown) unknown = problem;
-      const failure = failureCard(`${action} failed`, unknown ?? problem, ifUnknown);
-      if (unknown && unknown !== problem) failure.append(p(`A later attempt failed. ${problem.message}`));
-      if (session === token.get()) await showFailure(failure);
+      if (session === token.get()) await showFailure(failureCard(`${action} failed`, problem, unknown, ifUnknown));
     }
   }
 
@@ -69,13 +67,9 @@ export async function changeDialog(options) {
   }
 
   async function showFailure(failure) {
-    if (dialog.open) {
-      progress.replaceChildren(failure);
-      return failure.focus();
-    }
-    // The user left the page while the request was in progress.
-    const notice = openDialog(title, failure, row(button("Close", () => notice.close())));
-    await whenClosed(notice);
+    if (!dialog.open) return showLateFailure(title, failure);
+    progress.replaceChildren(failure);
+    failure.focus();
   }
 
   dialog.addEventListener("cancel", (event) => isSending && event.preventDefault());

@@ -1,14 +1,19 @@
 // The page that deletes all keys of a folder and its subfolders, after a confirmation.
 
-import { get, remove, timeout } from "./api.js";
+import { get, timeout } from "./api.js";
+import { showLateFailure } from "./dialog.js";
 import { alertCard, button, code, confirmRow, h, keyName, note, p, pageUrl, row, statusCard } from "./dom.js";
 import { breadcrumbs } from "./folders.js";
 import { count } from "./format.js";
+import { writeOnce } from "./writes.js";
 
 /** A plan for this time describes the policies that are in force now, whatever the browser's clock says. */
 const END_OF_TIME = "9999-01-01T00:00:00Z";
 
+const remove = (path, query) => writeOnce("DELETE", path, query);
+
 export function deleteFolderPage({ prefix = "" }) {
+  const page = location.hash;
   const content = h("div", {});
   const show = (element) => {
     content.replaceChildren(element);
@@ -45,7 +50,9 @@ export function deleteFolderPage({ prefix = "" }) {
       const progress = (keys) => `Deleting: ${keys} so far. Leaving this page stops the deletion.`;
       show(statusCard(`Deleted ${count(await sumOverFolder(remove, "/v1/kv", "deleted", progress), "key")}.`));
     } catch (problem) {
-      fail("Cannot delete the whole folder", p(problem.message), p("Some keys may have been deleted."));
+      const title = problem.isUnknown ? "Outcome unknown" : "Cannot delete the whole folder";
+      fail(title, p(problem.message), p("Some or all keys may have been deleted. Try again to count the rest."));
+      if (!content.isConnected) showLateFailure(["Delete the folder ", keyName(prefix)], content.firstChild, page);
     }
   };
 

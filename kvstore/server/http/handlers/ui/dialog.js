@@ -1,6 +1,6 @@
 // Modal dialogs, and the other parts that the pages which change something have in common.
 
-import { alertCard, confirmRow, h, heading, p } from "./dom.js";
+import { alertCard, button, confirmRow, h, heading, p, row } from "./dom.js";
 
 /** Open and return a modal dialog. Closing it removes it from the page, and returns the focus to where it was. */
 export function openDialog(title, ...body) {
@@ -10,13 +10,6 @@ export function openDialog(title, ...body) {
     dialog.remove();
     if (document.activeElement === document.body) document.querySelector("h1").focus();
   });
-  // The second half of a double click must not press a button that has just appeared under the pointer.
-  const ignoreDoubleClick = (event) => {
-    if (event.detail < 2 || !event.target.closest("button")) return;
-    event.preventDefault();
-    event.stopPropagation();
-  };
-  dialog.addEventListener("click", ignoreDoubleClick, { capture: true });
   document.body.append(dialog);
   dialog.showModal();
   return dialog;
@@ -38,10 +31,31 @@ export function confirmAction(title, actionLabel, ...body) {
   return whenClosed(dialog).then(() => dialog.returnValue === "yes");
 }
 
-/** Describe a failed change. `title` is used only if the change was certainly not applied. */
-export function failureCard(title, problem, adviceIfUnknown) {
-  if (!problem.isUnknown) return alertCard(title, p(problem.message));
-  return alertCard("Outcome unknown", p(problem.message), p(adviceIfUnknown ?? "The change may have been applied."));
+/**
+ * Describe a failed change. `title` is used only if the change was certainly not applied.
+ * `unknown` is the Problem of the last attempt with an unknown outcome, which a later refusal does not resolve.
+ */
+export function failureCard(title, problem, unknown, adviceIfUnknown = "The change may have been applied.") {
+  if (!unknown) return alertCard(title, p(problem.message));
+  const later = problem !== unknown && p(`A later attempt failed too. ${problem.message}`);
+  return alertCard("Outcome unknown", p(unknown.message), later, p(adviceIfUnknown));
+}
+
+/**
+ * Show the card of a change that failed after the user had left its page, and resolve when the dialog is closed.
+ * `page` is the URL fragment to which the user can return. The card's own buttons work only on that page.
+ */
+export async function showLateFailure(title, failure, page = undefined) {
+  if (!document.querySelector("main")) return; // The user has signed out.
+  const copy = failure.cloneNode(true);
+  for (const control of copy.querySelectorAll(".row, button")) control.remove();
+  const goBack = () => {
+    dialog.close();
+    location.hash = page;
+  };
+  const dialog = openDialog(title, copy, row(button("Close", () => dialog.close()), page && button("Go back", goBack)));
+  copy.focus();
+  await whenClosed(dialog);
 }
 
 /** Wrap an asynchronous function so that calls are ignored while one is running. */

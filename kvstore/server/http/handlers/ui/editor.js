@@ -1,10 +1,11 @@
 // The form that creates or edits a key. A failed save leaves the form as it is, so the user's text is never lost.
 
-import { confirmAction } from "./dialog.js";
-import { alertCard, button, field, h, input, note, p, row } from "./dom.js";
+import { confirmAction, failureCard, showLateFailure } from "./dialog.js";
+import { alertCard, button, field, h, input, keyName, note, p, row } from "./dom.js";
 import { duration, expiry, parseSeconds, size } from "./format.js";
-import { readKey, writeIfUnchanged } from "./store.js";
+import { readKey } from "./store.js";
 import { editableForm, formatJson, isJsonDocument, jsonError, textOf, toBase64, valueView } from "./value.js";
+import { ConditionalWriter } from "./writes.js";
 
 const JSON_TYPE = /^[^;]*[/+]json\s*(;|$)/i;
 const TEXT_TYPE = "text/plain; charset=utf-8";
@@ -27,51 +28,76 @@ export function editor(key, entry) {
   const ttl = expiryField(entry);
   const feedback = h("div", {});
   const controls = h("fieldset", {});
+  const writer = new ConditionalWriter();
+  /** The key and the version of the last attempt, and its effect on the expiry, which the user has accepted. */
+  let last = { target: key, base: entry, harm: null };
+  let isEdited = false;
+  let hasNewType = false;
   const targetKey = () => (entry ? key : name.key());
+  const isChanged = () =>
+    targetKey() !== key || value.isChanged() || type.value !== (entry?.content_type ?? "") || ttl.isChanged();
 
   /** Return the write. Whatever the user did not change is taken from `base`, the version that the write replaces. */
   const operation = (base) => {
-    const isEdited = !entry || value.isChanged();
-    const hasNewType = type.value !== entry?.content_type;
+    // Undoing an edit that may have been saved is a change too.
+    isEdited = !entry || value.isChanged() || (isEdited && Boolean(writer.unknown));
+    hasNewType = type.value !== entry?.content_type || (hasNewType && Boolean(writer.unknown));
     const bytes = isEdited ? value.bytes() : (base ?? entry).bytes;
     const contentType = (hasNewType ? type.value.trim() : (base ?? entry).content_type) || detectType(bytes);
     if ((isEdited || hasNewType) && JSON_TYPE.test(contentType)) requireJson(textOf(bytes) ?? "");
     return { op: "put", value_base64: toBase64(bytes), content_type: contentType, ...ttl.fields(base) };
   };
+  /** Write the form over `base`. Return a card if that is a conflict. */
   const save = async (target, base) => {
-    const isUntouched = entry && !value.isChanged() && type.value === entry.content_type && !ttl.isChanged();
-    if (!isUntouched && !(await writeIfUnchanged(target, base, operation(base)))) {
-      const current = await readKey(target).catch((problem) => {
-        throw problem.status === 403 ? new Error("Conflict: the key already exists. Nothing was saved.") : problem;
-      });
-      const overwrite = () => save(targetKey(), targetKey() === target ? current : null);
-      return feedback.replaceChildren(conflictCard(entry, current, () => attempt(overwrite)));
+    if (entry && !isChanged() && !writer.unknown) return finish({ savedKey: target, message: "Nothing was changed." });
+    const isSaved = await writer.writeIfUnchanged(target, base, operation(base));
+    if (isSaved) return finish({ savedKey: target, message: "Saved." });
+    const outcome = `${writer.describeConflict("saved")} Your text is still in the form.`;
+    try {
+      const current = await readKey(target);
+      return conflictCard(entry, current, outcome, () => submit({ target, base: current }));
+    } catch (problem) {
+      const reason = problem.status !== 403 && p(`The stored value cannot be read. ${problem.message}`);
+      return alertCard(conflictTitle(entry), p(outcome), reason);
     }
-    finish({ savedKey: target, message: isUntouched ? "Nothing was changed." : "Saved." });
   };
-  const attempt = async (action) => {
+  const describeFailure = (problem) => {
+    const advice = "The key may have been saved. It is safe to save again, and your text is still in the form.";
+    return failureCard("Cannot save the key", problem, writer.unknown, advice);
+  };
+  /** Save the form over the version that the user has `seen`, unless the key's name has been edited since. */
+  const submit = async (seen) => {
+    if (!form.reportValidity()) return;
+    const target = targetKey();
+    const base = target === seen.target ? seen.base : null;
+    const harm = ttl.describeHarm(base);
+    const isAccepted = !harm || (writer.unknown && harm === last.harm);
+    if (!isAccepted && !(await confirmAction("Let the key expire sooner?", "Shorten its life", p(harm)))) return;
+    last = { target, base, harm };
+    drafts.set(page, form);
     feedback.replaceChildren();
     controls.disabled = true;
-    try {
-      await action();
-    } catch (problem) {
-      feedback.replaceChildren(alertCard("Cannot save the key", p(problem.message)));
-    }
+    const failure = await save(target, base).catch(describeFailure);
     controls.disabled = false;
-    feedback.firstChild?.focus();
+    if (!failure) return;
+    feedback.replaceChildren(failure);
+    if (form.isConnected) failure.focus();
+    else showLateFailure(["Save ", keyName(target)], failure, page);
   };
-  const onsubmit = async (event) => {
+  const onsubmit = (event) => {
     event.preventDefault();
-    const harm = ttl.describeHarm();
-    if (harm && !(await confirmAction("Let the key expire sooner?", "Shorten its life", p(harm)))) return;
-    attempt(() => save(targetKey(), entry));
+    submit(last);
+  };
+  const cancel = async () => {
+    const effect = writer.unknown ? "An earlier attempt to save them may have been applied." : "They are not saved.";
+    if (!isChanged() || (await confirmAction("Discard your changes?", "Discard changes", p(effect)))) finish({});
   };
   const finish = (detail) => {
     drafts.delete(page);
     form.dispatchEvent(new CustomEvent("finished", { bubbles: true, detail }));
   };
   const settings = row(field("Content type", type), ttl.element);
-  const actions = row(h("button", { className: "primary" }, "Save"), button("Cancel", () => finish({})));
+  const actions = row(h("button", { className: "primary" }, "Save"), button("Cancel", cancel));
   controls.append(entry ? "" : row(name.element), value.element, settings, actions);
   const form = h("form", { className: "editor", onsubmit, oninput: () => drafts.set(page, form) }, controls, feedback);
   return form;
@@ -153,22 +179,25 @@ function expiryField(entry) {
     }
     return { keep_ttl: mode.value === "keep" };
   };
-  const describeHarm = () => {
-    const seconds = entry && mode.value === "after" ? parseSeconds(fields(entry).ttl) : NaN;
-    if (!(seconds > 0 && seconds < (entry.expires_in ?? Infinity))) return null;
-    const before = "expires_in" in entry ? `expires ${expiry(entry.expires_in)}` : "never expires";
+  const describeHarm = (base) => {
+    const seconds = base && mode.value === "after" ? parseSeconds(fields(base).ttl) : NaN;
+    if (!(seconds > 0 && seconds < (base.expires_in ?? Infinity))) return null;
+    const before = "expires_in" in base ? `expires ${expiry(base.expires_in)}` : "never expires";
     return `At present, the key ${before}. After this change it is deleted in ${duration(seconds)}.`;
   };
-  return { element: [field("Expiry", mode), timeField], isChanged: () => mode.value !== "keep", fields, describeHarm };
+  return { element: [field("Expiry", mode), timeField], isChanged: () => mode.selectedIndex > 0, fields, describeHarm };
 }
 
-function conflictCard(entry, current, retry) {
-  const kept = "Nothing was saved, and your text is still in the form.";
-  if (!current) return alertCard("Conflict: the key was deleted or has expired", p(kept), button("Create it", retry));
+const conflictTitle = (entry) => `Conflict: the key ${entry ? "was changed after you opened it" : "already exists"}`;
+
+function conflictCard(entry, current, outcome, overwrite) {
+  if (!current) {
+    return alertCard("Conflict: the key was deleted or has expired", p(outcome), button("Create it", overwrite));
+  }
   return alertCard(
-    entry ? "Conflict: the key was changed after you opened it" : "Conflict: the key already exists",
-    p(kept, ` The stored value (type: ${current.content_type}, expires: ${expiry(current.expires_in)}) is:`),
+    conflictTitle(entry),
+    p(outcome, ` The stored value (type: ${current.content_type}, expires: ${expiry(current.expires_in)}) is:`),
     valueView(current.bytes),
-    row(button("Overwrite with my changes", retry, "danger")),
+    row(button("Overwrite with my changes", overwrite, "danger")),
   );
 }

@@ -1,26 +1,33 @@
 // The page that shows a key's history and restores a version. It does not refresh, so the user acts on what is shown.
 
 import { get, timeout } from "./api.js";
+import { failureCard, showLateFailure } from "./dialog.js";
 import { diffView } from "./diff.js";
 import { alertCard, badge, button, card, code, h, keyName, link, literal, note, p, propertyList } from "./dom.js";
 import { confirmRow, row, statusCard } from "./dom.js";
 import { breadcrumbs, folderOf } from "./folders.js";
 import { size, timestamp } from "./format.js";
 import { may } from "./permissions.js";
-import { readKey, writeIfUnchanged } from "./store.js";
+import { readKey } from "./store.js";
 import { bytesOf, toBase64, valueView } from "./value.js";
+import { ConditionalWriter } from "./writes.js";
 
 const PAGE_SIZE = 10;
 /** A larger value is compared only on request, so that a page of large values opens quickly. */
 const COMPARED_AT_ONCE_BYTES_MAX = 64 << 10;
 
 export function historyPage({ key = "", before }, caller) {
+  const page = location.hash;
   const content = h("div", {}, note("Loading…"));
+  const writer = new ConditionalWriter();
   const show = (...children) => {
     content.replaceChildren(h("div", {}, children));
     content.querySelector("[role=alert], [role=status]")?.focus();
   };
-  const cannotRestore = (problem) => alertCard("Cannot restore the version", p(problem.message));
+  const cannotRestore = (problem) => {
+    const advice = "The version may have been restored. It is safe to try again, which cannot replace a later version.";
+    return failureCard("Cannot restore the version", problem, writer.unknown, advice);
+  };
   const askToRestore = async (entry, current) => {
     let rollback;
     try {
@@ -37,23 +44,22 @@ export function historyPage({ key = "", before }, caller) {
     const actions = confirmRow(label, () => restore(entry, current), () => load(before));
     show(alertCard(`Restore the version of ${timestamp(entry.time)}?`, effect, changes, actions));
   };
-  const restore = async (entry, current) => {
+  /** A retry passes the `operation` of its first attempt, because the node recognises only the same request. */
+  const restore = async (entry, current, operation = undefined) => {
     for (const control of content.querySelectorAll("button")) control.disabled = true;
-    // The key can get an owner, and the time to live gets shorter, while the question is open.
-    const write = ({ content_type, ttl }) => {
-      if (entry.deleted) return writeIfUnchanged(key, current, { op: "delete" });
-      const expiry = ttl && { ttl: `${Math.round(1000 * ttl)}ms` };
-      const put = { op: "put", value_base64: toBase64(entry.bytes), content_type, ...expiry };
-      return writeIfUnchanged(key, current, put);
-    };
-    const outcome = await readRollback(key, entry).then(write).then(
-      (isWritten) =>
-        isWritten
-          ? statusCard("Restored.")
-          : alertCard("Conflict: the key was changed after you opened its history", p("Nothing was restored.")),
-      cannotRestore,
-    );
-    load(undefined, outcome);
+    let failure;
+    try {
+      // The key can get an owner, and the time to live gets shorter, while the question is open.
+      operation ??= restoringOperation(entry, await readRollback(key, entry));
+      if (await writer.writeIfUnchanged(key, current, operation)) return load(undefined, statusCard("Restored."));
+      const outcome = p(writer.describeConflict("restored"));
+      failure = alertCard("Conflict: the key was changed after you opened its history", outcome);
+    } catch (problem) {
+      failure = cannotRestore(problem);
+      if (writer.unknown) failure.append(row(button("Try again", () => restore(entry, current, operation))));
+    }
+    if (content.isConnected) await load(undefined, failure);
+    if (!content.isConnected) showLateFailure(["Restore ", keyName(key)], failure, page);
   };
   const load = async (olderThan, message) => {
     try {
@@ -78,7 +84,7 @@ export function historyPage({ key = "", before }, caller) {
       );
     } catch (problem) {
       if (problem.status === 404) return show(message, card("", "No history", p(problem.message)));
-      const again = button("Try again", () => load(olderThan));
+      const again = button("Reload", () => load(olderThan));
       show(message, card("bad", "Cannot read the history", p(problem.message), again));
     }
   };
@@ -107,6 +113,12 @@ async function readRollback(key, entry) {
   if (!page.rollback) throw new Error("Not supported yet: the node runs an older release. Nothing was written.");
   if (page.rollback.refusal) throw new Error(page.rollback.refusal);
   return page.rollback;
+}
+
+function restoringOperation(entry, { content_type, ttl }) {
+  if (entry.deleted) return { op: "delete" };
+  const expiry = ttl && { ttl: `${Math.round(1000 * ttl)}ms` };
+  return { op: "put", value_base64: toBase64(entry.bytes), content_type, ...expiry };
 }
 
 function entryCard(entry, previous, isCurrent, action) {

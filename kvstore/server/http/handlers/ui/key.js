@@ -1,13 +1,15 @@
 // The pages that show, edit, delete and create one key. They do not refresh, so the user acts on what is shown.
 
+import { failureCard, showLateFailure } from "./dialog.js";
 import { alertCard, button, card, code, h, keyName, link, literal, note, p, pageUrl, propertyList } from "./dom.js";
 import { confirmRow, destructiveButton, row, statusCard } from "./dom.js";
 import { drafts, editor } from "./editor.js";
 import { breadcrumbs, folderOf, weakReadCard } from "./folders.js";
 import { expiry, size } from "./format.js";
 import { may } from "./permissions.js";
-import { readKey, readStrongOrWeak, writeIfUnchanged } from "./store.js";
+import { readKey, readStrongOrWeak } from "./store.js";
 import { valueView } from "./value.js";
+import { ConditionalWriter } from "./writes.js";
 
 /** How long the browser has to start a download before the memory of the value is released. */
 const DOWNLOAD_MS = 60_000;
@@ -27,6 +29,7 @@ export function newKeyPage({ prefix = "" }, caller) {
 export function keyPage({ key = "" }, caller) {
   const page = location.hash;
   const content = h("div", {}, note("Loading…"));
+  const writer = new ConditionalWriter();
   const show = (...children) => content.replaceChildren(h("div", {}, children));
   const showDraft = () => show(note("These changes are not saved yet."), drafts.get(page));
 
@@ -40,14 +43,22 @@ export function keyPage({ key = "" }, caller) {
     show(alertCard("Delete this key?", risk, actions), details(entry));
     content.querySelector("[role=alert]").focus();
   };
+  const fail = async (failure) => {
+    if (content.isConnected) await load(failure);
+    if (content.isConnected) failure.focus();
+    else showLateFailure(["Delete ", keyName(key)], failure, page);
+  };
   const remove = async (entry) => {
     for (const control of content.querySelectorAll("button")) control.disabled = true;
     try {
-      const isDeleted = await writeIfUnchanged(key, entry, { op: "delete" });
+      const isDeleted = await writer.writeIfUnchanged(key, entry, { op: "delete" });
       if (isDeleted) return content.isConnected && (location.hash = pageUrl("keys", { prefix: folderOf(key) }));
-      load(alertCard("Conflict: the key was changed after you opened it", p("Nothing was deleted.")));
+      fail(alertCard("Conflict: the key was changed after you opened it", p(writer.describeConflict("deleted"))));
     } catch (problem) {
-      load(alertCard("Cannot delete the key", p(problem.message)));
+      const advice = "The key may have been deleted. It is safe to try again, which cannot delete a later version.";
+      const failure = failureCard("Cannot delete the key", problem, writer.unknown, advice);
+      if (writer.unknown) failure.append(row(button("Try again", () => remove(entry))));
+      fail(failure);
     }
   };
   const actions = (entry) =>
@@ -68,7 +79,7 @@ export function keyPage({ key = "" }, caller) {
       show(message, warning, entry ? [actions(entry), details(entry)] : card("", "The key does not exist", create));
     } catch (problem) {
       if (drafts.has(page)) return showDraft();
-      show(message, card("bad", "Cannot read the key", p(problem.message), button("Try again", reload)));
+      show(message, card("bad", "Cannot read the key", p(problem.message), button("Reload", reload)));
     }
   };
   const reload = () => load();

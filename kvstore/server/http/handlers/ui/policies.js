@@ -1,7 +1,7 @@
 // The page that lists the policies, with the usage of their quotas.
 
 import { isReachable } from "./availability.js";
-import { exclusive } from "./dialog.js";
+import { exclusive, showLateFailure } from "./dialog.js";
 import { readCluster } from "./cluster.js";
 import { badge, bar, button, card, destructiveButton, field, form, h, input, note, p, pageUrl, row } from "./dom.js";
 import { number, parseSeconds, size } from "./format.js";
@@ -48,7 +48,7 @@ export function policiesPage({ prefix = "" }, caller) {
     caller,
     isOpen: () => result.isConnected,
     report(outcome) {
-      if (!page.isOpen()) return;
+      if (!page.isOpen()) return outcome.role === "alert" && showLateFailure("Change a policy", outcome, "#policies");
       result.replaceChildren(outcome);
       outcome.focus();
       list.refresh();

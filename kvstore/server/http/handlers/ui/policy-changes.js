@@ -4,7 +4,7 @@
 // can inherit its history from a policy that the token may not list.
 
 import { get, Problem, timeout, write } from "./api.js";
-import { confirmAction, exclusive, openDialog } from "./dialog.js";
+import { confirmAction, exclusive, failureCard, openDialog } from "./dialog.js";
 import {
   alertCard, button, checkbox, field, form, h, input, keyName, note, p, propertyList, row, statusCard,
 } from "./dom.js";
@@ -15,6 +15,7 @@ import { describeValidInput, labelledTexts, parseSetting, settingTexts } from ".
 
 const PATH = "/v1/policies";
 const NO_LOSS = "none";
+const IF_UNKNOWN = "The change may be in force on some or all members. Repeat it until it succeeds.";
 
 export const readPolicies = () => get(PATH, { details: true, timeout });
 
@@ -54,17 +55,6 @@ function successCard(verb, prefix, { warnings = [] }, settings = []) {
   const card = statusCard([`${verb} the policy of `, prefixName(prefix), ". ", text]);
   if (warnings.length) card.classList.replace("good", "warn");
   return card;
-}
-
-/** Describe a failure. `unknown` is the last attempt with an unknown outcome, which a later refusal does not undo. */
-function describeFailure(title, problem, unknown) {
-  if (!unknown) return alertCard(title, p(problem.message));
-  return alertCard(
-    "Outcome unknown",
-    p(unknown.message),
-    problem !== unknown && p(`A later attempt failed too. ${problem.message}`),
-    p("The change may be in force on some or all members. Repeat it until it succeeds."),
-  );
 }
 
 function settingControl(setting, value) {
@@ -147,7 +137,7 @@ export function editPolicy(page, settings, policy) {
       finish(successCard(settings.some(({ name }) => saved[name]) ? "Saved" : "Removed", prefix, saved, settings));
     } catch (problem) {
       if (problem.isUnknown) [unknown, maybeStored, prefixInput.readOnly] = [problem, changes, true];
-      show(describeFailure("The policy was not saved", problem, unknown));
+      show(failureCard("The policy was not saved", problem, unknown, IF_UNKNOWN));
     }
   };
 
@@ -207,7 +197,7 @@ export async function removePolicy(page, prefix, unknown = null) {
     if (result) page.report(successCard("Removed", prefix, result));
   } catch (problem) {
     const unresolved = problem.isUnknown ? problem : unknown;
-    const card = describeFailure("The policy was not removed", problem, unresolved);
+    const card = failureCard("The policy was not removed", problem, unresolved, IF_UNKNOWN);
     card.append(row(button("Try again", exclusive(() => removePolicy(page, prefix, unresolved)))));
     page.report(card);
   }

@@ -1,4 +1,4 @@
-// Reads and writes keys. A key always travels in a JSON body, because browsers rewrite paths that contain `..`.
+// Reads keys. A key always travels in a JSON body, because browsers rewrite paths that contain `..`.
 
 import { post, Problem, sleep, timeout } from "./api.js";
 import { bytesOf } from "./value.js";
@@ -36,19 +36,3 @@ export async function readKeys(keys, consistency = "strong", cancel = undefined)
 }
 
 export const readKey = async (key, consistency, cancel) => (await readKeys([key], consistency, cancel))[0];
-
-/**
- * Apply an operation only if the key still has the version of `expected`, or does not exist if that is null.
- * Return false if the key has changed. Throws Problem for any other failure.
- */
-export async function writeIfUnchanged(key, expected, operation) {
-  const condition = expected ? { if_match: expected.version } : { create: true };
-  try {
-    await post("/v1/txn", { timeout }, { operations: [{ ...operation, key, ...condition }] });
-    return true;
-  } catch (problem) {
-    if (problem.status === 412) return false;
-    if (problem.status === 0) problem.message += " The change may have been applied. It is safe to try again.";
-    throw problem;
-  }
-}

@@ -1,0 +1,62 @@
+// Writes keys with idempotency keys, so that a repeated request gets the result of the first one. A request can be
+// repeated by the user, or by the browser, which does so silently if its connection closes without a response.
+
+import { timeout, write } from "./api.js";
+
+/** The cluster remembers an idempotency key for ten minutes. The rest is a margin for the clocks. */
+const REMEMBERED_MS = 9 * 60_000;
+
+/** `crypto.randomUUID` is not available without HTTPS. */
+const newIdempotencyKey = () => `console-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`;
+
+/**
+ * Send a strong write, and return the JSON body of the response. Throws Problem if it fails.
+ * If the node cannot record the idempotency key, as on a full disk, the write is sent without it.
+ */
+export async function writeOnce(method, path, parameters, body = undefined, idempotencyKey = newIdempotencyKey()) {
+  const query = { ...parameters, consistency: "strong", timeout };
+  try {
+    return await write(method, path, { ...query, idempotency: "auto" }, body, { "Idempotency-Key": idempotencyKey });
+  } catch (problem) {
+    if (problem.fields.parameter !== "idempotency") throw problem;
+    return write(method, path, query, body);
+  }
+}
+
+/** Sends the conditional writes of one form or page, and remembers those whose outcome is unknown. */
+export class ConditionalWriter {
+  /** The writes with an unknown outcome, by request body. A successful write clears them. */
+  #unresolved = new Map();
+
+  /** The Problem of a write that may have been applied, or undefined if there is none. */
+  get unknown() {
+    return [...this.#unresolved.values()].at(-1)?.problem;
+  }
+
+  /**
+   * Apply an operation only if the key still has the version of `expected`, or does not exist if that is null.
+   * Return false if the key has changed. Throws Problem for any other failure.
+   */
+  async writeIfUnchanged(key, expected, operation) {
+    const condition = expected ? { if_match: expected.version } : { create: true };
+    const body = JSON.stringify({ operations: [{ ...operation, key, ...condition }] });
+    const first = this.#unresolved.get(body) ?? { idempotencyKey: newIdempotencyKey(), sentAtMs: Date.now() };
+    try {
+      await writeOnce("POST", "/v1/txn", {}, body, first.idempotencyKey);
+      this.#unresolved.clear();
+      return true;
+    } catch (problem) {
+      if (problem.isUnknown) this.#unresolved.set(body, { ...first, problem });
+      if (problem.status !== 412) throw problem;
+      // Once the cluster has forgotten the first attempt, a retry can conflict with it.
+      if (Date.now() - first.sentAtMs < REMEMBERED_MS) this.#unresolved.delete(body);
+      return false;
+    }
+  }
+
+  /** Say what has happened to the data after a conflict. `verb` is a past participle, such as "saved". */
+  describeConflict(verb) {
+    if (!this.unknown) return `Nothing was ${verb}.`;
+    return "This attempt changed nothing, but the change to the key may come from an earlier attempt of yours.";
+  }
+}
