@@ -16,7 +16,7 @@ from kvstore.server.metrics import NO_OPERATION
 _MONITORING_PATHS = (
     *("/", "/livez", "/readyz", "/readyz/weak", "/metrics", "/openapi.json", paths.WHOAMI),
     *(paths.CLUSTER, f"{paths.CLUSTER}/homes", paths.CLUSTER_HEALTH, paths.PROGRESS),
-    *(paths.STATS, f"{paths.STATS}/history", f"{paths.STATS}/tokens"),
+    *(paths.STATS, f"{paths.STATS}/history", f"{paths.STATS}/tokens", paths.HOT_KEYS),
 )
 """Probes, dashboards and clients poll these paths, so an idle cluster would seem busy if they counted as operations."""
 
