@@ -25,7 +25,14 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     from click.core import ParameterSource
 
     from kvstore.api.isolation import default_endpoints
-    from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of, not_on_windows
+    from kvstore.cli.common.errors import (
+        CommandFailed,
+        ExitCode,
+        advice_for,
+        error_code_of,
+        exit_code_of,
+        not_on_windows,
+    )
     from kvstore.cli.common.global_options import CliOptions
     from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT, OUTPUT_HELP, credentials_options, file_option, option
     from kvstore.cli.common.terminal.error_output import error_line, report_error, wants_json_errors
@@ -215,11 +222,10 @@ def run() -> int:
         return error.exit_code
     except (ToolFailed, NotSynced) as error:
         exit_code = error.code if isinstance(error, CommandFailed) else ExitCode.UNEXPECTED
-        cause = error.__cause__
-        return report_error(str(error), exit_code, cause.code if isinstance(cause, KvstoreError) else "")
+        return report_error(str(error), exit_code, error_code_of(error.__cause__))
     except KvstoreError as error:
         detail = _join(describe_error(error).rstrip("."), advice_for(error))
-        return report_error(detail, exit_code_of(error), error.code, status=error.status)
+        return report_error(detail, exit_code_of(error), error_code_of(error), status=error.status)
     except OutputFailed as error:
         if error.reader_is_gone:  # For example, `kvstore list | head`.
             return ExitCode.READER_GONE

@@ -79,6 +79,14 @@ def exit_code_of(error: errors.KvstoreError) -> ExitCode:
     return next((code for kind, code in EXIT_CODE_BY_ERROR if isinstance(error, kind)), ExitCode.UNEXPECTED)
 
 
+def error_code_of(error: BaseException | None) -> str:
+    """Return the `code` of a store's error for JSON output, or "" for any other error."""
+    if not isinstance(error, errors.KvstoreError):
+        return ""
+    # A node also responds with `not-found` to a route that it lacks, which a script would take for a missing key.
+    return errors.Unsupported.code if "is_unknown_path" in error.fields else error.code
+
+
 def advice_for(error: errors.KvstoreError) -> str:
     """Return what a command-line user can do about an error, or "" if the error's own message is enough."""
     if is_token_rejected(error):

@@ -5,9 +5,10 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
+from kvstore.cluster.model.hot_keys import UseEstimate
 from kvstore.cluster.model.problems import DroppedKey, MemberReport, StoreProblem
 from kvstore.cluster.model.stats import LatencyStats, StatsSample, TrafficInterval, TrafficStats
-from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
+from kvstore.cluster.protocol.messages.stats import HotKeysReply, ReadHotKeys, StatsReply, StatsRequest
 
 TOTAL = TrafficStats("all", "", count=1, per_s=2, errors=3, p50_ms=4, p99_ms=None)
 SAMPLE = StatsSample(
@@ -44,6 +45,13 @@ def test_pinned_counts_of_denied_requests_are_decoded_and_nodes_of_protocol_21_i
     interval = bytes.fromhex("950a030192010202")
     assert msgspec.msgpack.decode(interval, type=TrafficInterval) == TrafficInterval(10, 3, 1, [1, 2], denied=2)
     assert msgspec.msgpack.decode(interval, type=older) == older(10, 3, 1, [1, 2])
+
+
+def test_pinned_hot_key_messages_of_protocol_22_are_decoded() -> None:
+    request = bytes.fromhex("92cd01409192a472656164a2612f")
+    assert msgspec.msgpack.decode(request, type=ReadHotKeys) == ReadHotKeys([("read", "a/")])
+    reply = bytes.fromhex("93cd01409195a36b6579c4016101020390")
+    assert msgspec.msgpack.decode(reply, type=HotKeysReply) == HotKeysReply([UseEstimate("key", b"a", 1, 2, 3)], [])
 
 
 def test_pinned_report_of_protocol_20_is_decoded() -> None:

@@ -66,6 +66,11 @@ def test_every_way_to_reach_a_key_counts_at_every_member(cluster: ClusterHarness
     assert "other/secret" not in cluster.logs()
 
 
+def test_unknown_route_is_not_reported_as_a_missing_key(cluster: ClusterHarness) -> None:
+    result = Cli([cluster.url("n1", "/nowhere")])("get", "a", "-o", "json", KVSTORE_TOKEN=ROOT_TOKEN)
+    assert json.loads(result.err)["code"] == "unsupported"
+
+
 def test_names_stay_text_and_a_missing_member_is_named(cluster: ClusterHarness) -> None:
     token = create_token(cluster, "odd", "read:odd/")
     cluster.kill("n3")
