@@ -76,12 +76,12 @@ def cluster_command() -> None:
 
 @cluster_command.command("join")
 @click.argument("names", type=NAME, nargs=-1, required=True, metavar="NAME...")
-@click.option(
+@option(
     "--wait",
+    variable_prefix="KVSTORE_JOIN_",
     type=DURATION,
     default="3s",
-    show_default=True,
-    help="How long to wait for the nodes to start and contact the cluster. This option has no environment variable.",
+    help="How long to wait for the nodes to start and contact the cluster.",
 )
 def join(names: tuple[str, ...], wait: float) -> None:
     """Stage adding the named nodes to the cluster.
