@@ -70,17 +70,25 @@ class MembershipAdmin:
 
     def note_candidate(self, candidate: Member) -> None:
         """Record that a node which knows the cluster secret has asked to join."""
-        others = [known for known in self.candidates()[-NODE_IDS_MAX:] if known.peer != candidate.peer]
+        others = [known for known in self._recent_candidates()[-NODE_IDS_MAX:] if known.peer != candidate.peer]
         self._candidate_seen_s = {known: self._candidate_seen_s[known] for known in others}
         self._candidate_seen_s[candidate] = self._now_s()
 
     def candidates(self) -> list[Member]:
         """Return the nodes that are waiting to join the cluster, sorted by name."""
-        since_s = self._now_s() - CANDIDATE_TIMEOUT_S
         members = self._services.topology().by_name
-        recent = (candidate for candidate, seen_s in self._candidate_seen_s.items() if seen_s > since_s)
-        waiting = (candidate for candidate in recent if candidate.name not in members)
+        waiting = (candidate for candidate in self._recent_candidates() if candidate.name not in members)
         return sorted(waiting, key=lambda candidate: (candidate.name, candidate.peer))
+
+    def just_admitted(self) -> list[str]:
+        """Return the names of the new members that were still asking to join a moment ago, and are now starting."""
+        topology = self._services.topology()
+        asked = {(candidate.name, candidate.peer) for candidate in self._recent_candidates() if topology.change}
+        return [member.name for member in topology.members if (member.name, member.peer) in asked]
+
+    def _recent_candidates(self) -> list[Member]:
+        since_s = self._now_s() - CANDIDATE_TIMEOUT_S
+        return [candidate for candidate, seen_s in self._candidate_seen_s.items() if seen_s > since_s]
 
     # -- stage, plan, commit -----------------------------------------------------------------------------------
 

@@ -57,7 +57,8 @@ async def fetch_problems(nodes: Nodes, discovered: DiscoveredNodes, members: Seq
     found = await _fetch_list(nodes, best) or await _build_list(nodes, best)
     others = [each for each in members if each is not best and each.overview.node not in found.reported_by]
     for status, own in zip(others, await asyncio.gather(*(_fetch_list(nodes, each) for each in others)), strict=True):
-        found.problems += local_problems(status.overview.raw)
+        known = {problem.cause for problem in found.problems}  # The list may have better advice for a new node.
+        found.problems += [each for each in local_problems(status.overview.raw) if each.cause not in known]
         if own is not None:
             found.stored = own.stored | found.stored
             found.staged = own.staged if found.staged is None else found.staged

@@ -30,6 +30,7 @@ NAMED_KEYS_MAX = 3
 """More keys would make the description too long to read."""
 SPLIT_ADVICE = "A member that runs in the other cluster counts as down, so first keep only one of the two."
 _CAUSED_BY_SPLIT = (Kind.MEMBER_DOWN.label, Kind.NO_QUORUM.label, Kind.KEYS_WITHOUT_MAJORITY.label)
+_CAUSED_BY_START = (Kind.MEMBER_DOWN.label, Kind.MEMBER_NOT_READY.label, Kind.LIST_INCOMPLETE.label)
 
 
 def list_problems(
@@ -51,6 +52,8 @@ def list_problems(
             *_store_problems(facts, now_ms),
         )
     )
+    starting = overview.get("just_admitted", ())
+    problems = [each for each in problems if not (each.member in starting and each.kind in _CAUSED_BY_START)]
     if any(problem.kind == Kind.TWO_CLUSTERS.label for problem in problems):
         return [replace(each, action=SPLIT_ADVICE) if each.kind in _CAUSED_BY_SPLIT else each for each in problems]
     return problems

@@ -71,7 +71,9 @@ def _admission_advice(overview: Overview, name: str) -> str:
 
 def node_removed(name: str) -> StoreProblem:
     kind = Kind.NODE_REMOVED
-    return kind.problem(f"{kind.title}: {name} serves no keys, and does not know the state of the members.")
+    return kind.problem(
+        f"{kind.title}: {name} serves no keys, and does not know the state of the members.", member=name
+    )
 
 
 def not_ready(name: str, reason: str, kind: Kind = Kind.MEMBER_NOT_READY, action: str = "") -> StoreProblem:

@@ -234,3 +234,12 @@ def test_console_requests_nothing_outside_the_path(proxy):
         links = page.evaluate("[...document.links].map((link) => link.href)")
     assert [url for url in requests + links if not url.startswith(proxy.url)] == []
     assert f"{proxy.url}/ui/openapi.json" not in links
+
+
+@pytest.mark.extended
+def test_examples_of_the_home_page_have_the_path(proxy):
+    headers = {"Authorization": f"Bearer {ROOT_TOKEN}"}
+    with launch_browser() as browser, browser.new_page(ignore_https_errors=True, extra_http_headers=headers) as page:
+        page.goto(f"{proxy.url}/")
+        expect(page.locator(".reference")).to_contain_text(f"{proxy.url}/v1/kv/")
+        expect(page.locator(".reference")).not_to_contain_text(f"{proxy.origin}/v1/")

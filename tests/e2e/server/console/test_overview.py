@@ -52,6 +52,7 @@ def test_overview_shows_the_problems_of_status_until_they_are_mended(
     sign_in(page, admin_token)
     expect(card(page, "Quota full").filter(has_text=PREFIX)).to_be_visible()
     expect(card(page, "Old secret in use")).to_contain_text("kvstore token extend team-app")
+    expect(card(page, "Old secret in use")).to_contain_text(re.compile(r"ends by [\d-]+ [\d:]+ UTC\."))
     problems = cli("status").json()["problems"]
     for kind in ("quota-full", "member-down", "promoted"):
         problem = next(each for each in problems if each["kind"] == kind)

@@ -7,7 +7,10 @@ from collections.abc import Callable
 from random import Random
 
 import pytest
+from msgspec import structs
 
+from kvstore.cluster.membership.epochs import begin_change
+from kvstore.cluster.membership.steps import SetZone
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, WriteOk
@@ -292,6 +295,25 @@ async def test_member_that_is_down_blocks_gc_until_it_catches_up() -> None:
     await asyncio.sleep(4 * PASS_INTERVAL_S)
     assert has_row(cluster, b"key") == [False] * 3
     assert await is_absent(cluster, b"key")
+
+
+async def test_obstacles_are_not_reported_during_a_membership_change_or_after_it() -> None:
+    cluster = await form_cluster()
+    await put(cluster, 0, b"key", b"old")
+    await delete(cluster, 0, b"key")
+    cluster.network.cut_off(2)
+    await asyncio.sleep(PURGE_WAIT_S)
+    collector = next(node.tombstone_gc for node in cluster.nodes if node.tombstone_gc.obstacles())
+    before = cluster.topology
+    cluster.topology = begin_change(before, [SetZone("n0", "east")], [], [])
+    assert collector.obstacles() == []
+    await collector.run_pass()
+    assert collector.blocked_by
+    assert collector.obstacles() == []
+    cluster.topology = structs.replace(before, epoch=cluster.topology.epoch + 1)
+    assert collector.obstacles() == []
+    await collector.run_pass()
+    assert "n2" in collector.obstacles()[0]
 
 
 @pytest.mark.extended

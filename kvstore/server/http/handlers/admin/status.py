@@ -111,6 +111,7 @@ def describe_cluster(service: HttpService) -> dict[str, Any]:
         "candidates": [
             {"name": node.name, "peer": node.peer, "zone": node.zone} for node in service.cluster.admin.candidates()
         ],
+        "just_admitted": service.cluster.admin.just_admitted(),
         "removed": view.is_removed,
         "placement": view.topology.placement,
         "shared_orders": view.shared_orders,

@@ -1,6 +1,6 @@
 // The page for trying the consistency levels. It sends real requests and shows their outcomes and the key's replicas.
 
-import { get } from "./api.js";
+import { readCluster } from "./cluster.js";
 import { confirmAction } from "./dialog.js";
 import { badge, card, cards, code, field, form, h, heading, input, keyName, note, p, table } from "./dom.js";
 import { millis } from "./format.js";
@@ -102,7 +102,7 @@ async function confirmChange(action, key) {
 }
 
 async function memberStatus() {
-  const { members, node } = await get("/v1/cluster");
+  const { members, node } = await readCluster();
   return [
     p(`These are real requests to ${node}. The receipt of each one says which replicas acknowledged it.`),
     h("p", { className: "row" }, members.map((member) => h("span", {}, `${member.name} `, health(member)))),
