@@ -60,9 +60,10 @@ def test_removed_node_says_so_and_calls_no_member_down(browser: Browser, nodes: 
         until_ok(lambda: call_as_root(nodes, "POST", "/v1/cluster/commit"))
         expect(card(page, "This node was removed")).to_contain_text("n3 serves no keys")
         expect(page.locator(".problem")).to_have_count(1)
-        for name in ("Placement", "Requests", "Overview"):
+        for name in ("Placement", "Requests", "Consistency levels", "Overview"):
             follow(page, name)
             expect(page.get_by_role("main")).to_contain_text("This node was removed")
+            expect(page.get_by_role("main")).not_to_contain_text("loading…")
             expect(page.get_by_role("main")).not_to_contain_text(re.compile(r"\bdown\b"))
     with open_console(browser, nodes.url("n3")) as page:
         sign_in(page, token)

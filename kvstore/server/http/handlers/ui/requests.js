@@ -3,6 +3,7 @@
 import { get } from "./api.js";
 import { outageCard } from "./availability.js";
 import { restartNote, trafficCharts } from "./charts.js";
+import { readCluster } from "./cluster.js";
 import { badge, card, cards, heading, literal, note, p, propertyList, table } from "./dom.js";
 import { millis, number } from "./format.js";
 import { hotKeys } from "./hot-keys.js";
@@ -47,7 +48,7 @@ async function byToken() {
 }
 
 async function draw() {
-  const stats = await get("/v1/stats");
+  const [stats] = await Promise.all([get("/v1/stats"), readCluster()]); // This fails on a removed node.
   const { members, slow } = stats;
   const reporting = members.filter((member) => member.figures);
   const traffic = reporting.flatMap(({ name, figures }) => figures.requests.map((entry) => ({ name, ...entry })));
