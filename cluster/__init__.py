@@ -6,6 +6,7 @@ components fit together. The subpackages form layers, and each imports only from
     identity                                                   which cluster the node belongs to (it uses node.py)
     outbox                                                     weak increments and appends that wait for a quorum
     history                                                    policies for prefixes, and the history of keys
+    tokens                                                     every member's copy of the token table
     rebalancing, snapshots, transactions, watching, tracing    features that are built on reads and writes
     locks, recovery, repair                                    locks, and keeping replicas complete and equal
     monitors                                                   the checks of this node's disk and clock

@@ -81,6 +81,7 @@ from kvstore.cluster.snapshots.preimages import SnapshotPreimages
 from kvstore.cluster.snapshots.restore import BackupRestorer
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
 from kvstore.cluster.snapshots.service import SnapshotService
+from kvstore.cluster.tokens.copies import TokenCopies
 from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.watching.peer_requests import WatchRequester
@@ -231,6 +232,7 @@ class NodeComponents(ABC):
         self.lister = KeyLister(self.services, coordinator.read, self._announce_expiry, deferred)
         internal_keys = InternalKeys(self.services, coordinator, self.lister.page)
         self.locks = ClusterLocks(self.services, self.primary, internal_keys)
+        self.token_copies = TokenCopies(self.services, internal_keys, was_rolled_back=self.agreed_time.was_rolled_back)
 
     def _build_routing(self) -> None:
         self.policies = Policies(
@@ -265,7 +267,7 @@ class NodeComponents(ABC):
             directory_identity=self.directory_identity,
             scrub_period_s=self.scrub_period_s,
             on_changed=self._send_heartbeats,
-            on_lost=self.topology_register.mark_votes_lost,
+            on_lost=self._on_state_lost,
         )
 
     def _build_snapshots_and_heartbeats(self) -> None:
@@ -288,6 +290,7 @@ class NodeComponents(ABC):
             self.weak_writes.minority_writes,
             self.fast_path.ballot_expiry,
             self.policies,
+            self.token_copies,
             self.order_switch,
         )
         self.restorer = BackupRestorer(
@@ -340,6 +343,10 @@ class NodeComponents(ABC):
         # History dates an unrecorded write by its version, which must therefore not be older than the last policy.
         self.prepared.clear()
         self.quotas.adopt(self.policies.table)
+
+    def _on_state_lost(self) -> None:
+        self.topology_register.mark_votes_lost()
+        self.token_copies.require_read()
 
     def _on_replies(self, node_id: int, boot: int, commit_sequence: int) -> None:
         self.state_loss.peers.note_commit_sequence(node_id, boot, commit_sequence)

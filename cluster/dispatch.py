@@ -67,6 +67,7 @@ from kvstore.cluster.protocol.messages.snapshots import (
     ReadSnapshotRange,
 )
 from kvstore.cluster.protocol.messages.stats import HotKeysReply, ReadHotKeys, StatsReply, StatsRequest
+from kvstore.cluster.protocol.messages.tokens import FetchTokens, StoreTokens
 from kvstore.cluster.protocol.messages.traces import FetchSpans
 from kvstore.cluster.protocol.messages.usage import ReadRowSizes
 from kvstore.cluster.protocol.messages.watches import ListExpiringKeys, ReadChangeLog, ReadWatchProgress
@@ -138,6 +139,7 @@ class RequestDispatcher:
             (PauseProposals, self._in_task(node.order_switch.handle, "pause for a new order of preference")),
             (StreamRequest, self._in_task(node.rebalancer.source.handle, "serve a partition transfer")),
             (AdoptPolicies, self._in_task(node.policies.handle, "adopt the policies")),
+            (FetchTokens | StoreTokens, _inline(node.token_copies.handle)),
             (ReadQuotaUsage, _inline(node.quotas.handle)),
             (ForgetReads, _inline(node.router.bounded_reads.handle)),
             (StatsRequest, self._in_task(self._send_stats, "send statistics")),

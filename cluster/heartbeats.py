@@ -4,7 +4,8 @@ A heartbeat and its reply carry the node's health flags (membership/health.py), 
 its delays (monitors/sickness.py), the progress of its data directory, from which peers detect state loss
 (recovery/state_loss.py), and whether a restore is unfinished (snapshots/restore_status.py). A reply also reports the
 node's missing links (membership/links.py), and its weak writes that no majority has yet
-(coordination/weak_writing/minority_writes.py), and renews the sender's lease on its policies (history/lease.py).
+(coordination/weak_writing/minority_writes.py), and renews the sender's leases on its policies and its access tokens
+(membership/table_lease.py).
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from kvstore.cluster.protocol.prepared import BallotExpiry
 from kvstore.cluster.recovery.state_loss import StateLossDetector
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
+from kvstore.cluster.tokens.copies import TokenCopies
 
 STARTUP_HEARTBEATS = 100
 """How many heartbeats a starting node sends at the shorter startup interval, at most."""
@@ -60,6 +62,7 @@ class Heartbeats:
         minority_writes: MinorityWrites,
         ballot_expiry: BallotExpiry,
         policies: Policies,
+        token_copies: TokenCopies,
         order_switch: OrderSwitch,
     ) -> None:
         self.services = services
@@ -71,6 +74,7 @@ class Heartbeats:
         self.minority_writes = minority_writes
         self.ballot_expiry = ballot_expiry
         self.policies = policies
+        self.token_copies = token_copies
         self.order_switch = order_switch
         self._clock = self.services.context.clock
         self._ballots = self.services.context.ballots
@@ -172,6 +176,9 @@ class Heartbeats:
             has_read_errors=self.services.engine.recent_read_error is not None,
             agreed_ms=self.clock_monitor.agreed_time.now_ms(),
             policies_version=self.policies.reported_version(),
+            policy_lease_ms=self.policies.grant_ms(heartbeat.node_id),
+            tokens_version=self.token_copies.lease.report(),
+            is_gate_open=self._gate.is_open,
         )
         if reply.health_flags and reply.health_flags & STARTING_FLAGS:
             self.unaware_peers_s[heartbeat.node_id] = self._clock.monotonic_s()
@@ -197,6 +204,7 @@ class Heartbeats:
             self._peer_health.has_read_errors[node_id] = reply.has_read_errors
             self._peer_health.highest_ballots[node_id] = reply.ballot
             self.policies.on_heartbeat_reply(node_id, reply, sent_s, heartbeat.wall_ms)
+            self.token_copies.on_heartbeat_reply(node_id, reply, sent_s, heartbeat.wall_ms)
             self.links.record(node_id, reply.missing_links)
             if reply.minority_wait_ms is not None:
                 self.ballot_expiry.note_report(node_id, sent_s, reply.minority_wait_ms)

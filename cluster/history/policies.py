@@ -209,7 +209,7 @@ class Policies:
 
     async def run(self) -> None:
         while True:
-            if not await self.refresh():
+            if not await self.refresh(self._services.context.peer_health.distances.read_timeout_s(READ_TIMEOUT_S)):
                 await asyncio.sleep(RETRY_S if self.is_loaded else FIRST_RETRY_S)
             elif not self.lease.is_behind:
                 self._is_behind.clear()
@@ -225,9 +225,13 @@ class Policies:
             self.lease.is_trusted = True
         return self.lease.version if self.lease.is_trusted else None
 
+    def grant_ms(self, node_id: int) -> int:
+        """Return HeartbeatReply.policy_lease_ms for a member."""
+        return int(1000 * self.lease.grant(self._services.context.peer_health.distances.route_s(node_id)))
+
     def on_heartbeat_reply(self, node_id: int, reply: HeartbeatReply, sent_s: float, sent_ms: int) -> None:
         if reply.policies_version is not None:
-            self.lease.note_reply(node_id, reply.policies_version, sent_s, sent_ms)
+            self.lease.note_reply(node_id, reply.policies_version, sent_s, sent_ms, reply.policy_lease_ms / 1000)
         if self.lease.is_behind:
             self._is_behind.set()
 

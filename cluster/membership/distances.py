@@ -23,6 +23,10 @@ not distant. Treating it as distant would add messages to an overload.
 """
 ROUND_TRIP_S_MAX = 0.5
 """No route on earth is longer. A longer round trip comes from a stalled peer, which must not lengthen every wait."""
+ROUTE_S_MAX = 2.0
+"""The longest round trip for which leases and background reads allow, as over a satellite or a congested line."""
+ROUND_TRIPS_PER_READ = 4
+"""A strong read takes this many round trips if the replicas disagree."""
 
 
 class Distances:
@@ -32,19 +36,31 @@ class Distances:
         self._samples: defaultdict[int, deque[float]] = defaultdict(partial(deque, maxlen=SAMPLES))
         self.far: dict[int, float] = {}
         """The round trip to each far peer in seconds, by node id."""
+        self._routes: dict[int, float] = {}
+        """The same, but limited to ROUTE_S_MAX instead of ROUND_TRIP_S_MAX."""
 
     def record(self, node_id: int, round_trip_s: float, lag_s: float = 0.0) -> None:
         """Record a round trip. `lag_s` is the sum of the average event loop lags of the two nodes."""
         samples = self._samples[node_id]
         if len(samples) >= SAMPLES_MIN and LAGS_PER_ROUND_TRIP * lag_s > round_trip_s - min(samples) > 0:
             return
-        samples.append(min(round_trip_s, ROUND_TRIP_S_MAX))
+        samples.append(min(round_trip_s, ROUTE_S_MAX))
         recent_s = min(islice(reversed(samples), RECENT_SAMPLES))
         estimate_s = recent_s if recent_s > SLOWDOWN_S else min(samples)
         if estimate_s > FAR_S and len(samples) >= SAMPLES_MIN:
-            self.far[node_id] = estimate_s
+            self.far[node_id] = min(estimate_s, ROUND_TRIP_S_MAX)
+            self._routes[node_id] = estimate_s
         else:
             self.far.pop(node_id, None)
+            self._routes.pop(node_id, None)
+
+    def route_s(self, node_id: int) -> float:
+        """Return the round trip to a peer, for which its lease must allow."""
+        return self._routes.get(node_id, 0.0)
+
+    def read_timeout_s(self, near_s: float) -> float:
+        """Return the timeout of a strong read in the background, given the one that suits near peers."""
+        return near_s + ROUND_TRIPS_PER_READ * max(self._routes.values(), default=0.0)
 
     def round_trip_s(self, node_id: int) -> float:
         return self.far.get(node_id, 0.0)

@@ -22,6 +22,10 @@ from kvstore.storage.group_commit import GroupCommit
 
 AGREED_TIME = "agreed_time"
 """The node metadata key for the agreed Unix time in milliseconds and the checksum, as two decimal numbers."""
+RELEASE_MARK = b"\n"
+"""Ends the stored value. The previous release accepts it, and leaves it out when it rewrites the value. It does that
+when it stops, issues ballots or sees a peer restart, so a missing mark reveals a rollback.
+"""
 
 
 class AgreedTime:
@@ -33,6 +37,8 @@ class AgreedTime:
         self._commits = commits
         self._covered = {name: stored.get(name, b"") for name in covered}
         agreed_ms, checksum = map(int, stored.get(AGREED_TIME, b"0 0").split())
+        self.was_rolled_back = not stored.get(AGREED_TIME, RELEASE_MARK).endswith(RELEASE_MARK)
+        """True if the previous release was the last to store the value."""
         self._stored_ms = agreed_ms if checksum == self._checksum() else 0
         self._base_ms = self._stored_ms - 1000 * clock.monotonic_s()
 
@@ -58,7 +64,7 @@ class AgreedTime:
 
     def _store(self) -> None:
         self._stored_ms = max(self.now_ms(), 0)
-        self._commits.set_metadata(AGREED_TIME, b"%d %d" % (self._stored_ms, self._checksum()))
+        self._commits.set_metadata(AGREED_TIME, b"%d %d" % (self._stored_ms, self._checksum()) + RELEASE_MARK)
 
     def _checksum(self) -> int:
         return crc32(b" ".join(self._covered.values()))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
+from kvstore.cluster.protocol.messages.tokens import CopyVersion
 from kvstore.storage.ballot import NONE, Ballot
 
 
@@ -77,6 +78,12 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """The version of the replying node's policy table, or None if it may have lost a newer one (history/lease.py)."""
     members_without_lease: tuple[int, ...] = ()
     """Always empty, and ignored. It reserves this position while peers of protocol 21 are supported, which read it."""
+    policy_lease_ms: int = 1000
+    """The length of the lease that `policies_version` grants. Protocol 21 always grants the default."""
+    tokens_version: CopyVersion | None = None
+    """The version of the replying node's copy of the token table, or None if it grants no lease (tokens/lease.py)."""
+    is_gate_open: bool = False
+    """Whether the replying node's upgrade gate is open."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):

@@ -13,7 +13,7 @@ class PoliciesAdopted(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     epoch: int
     """The member's topology epoch, which shows whether the sender may have missed a new member."""
     age_ms: int = 0
-    """For how long the member has reported this table in its heartbeat replies."""
+    """For how long the member has reported this table, less the excess of its long grants (history/lease.py)."""
 
 
 class AdoptPolicies(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=121):

@@ -31,6 +31,7 @@ from kvstore.cluster.protocol.messages.relays import Relay, RelayedReply, RelayF
 from kvstore.cluster.protocol.messages.repair import Inventory, RaisePromise, RepairReply, RepairRequest
 from kvstore.cluster.protocol.messages.snapshots import SnapshotReply, SnapshotRequest
 from kvstore.cluster.protocol.messages.stats import HotKeysReply, ReadHotKeys, StatsReply, StatsRequest
+from kvstore.cluster.protocol.messages.tokens import FetchTokens, StoreTokens, TableCopy, TokensStored
 from kvstore.cluster.protocol.messages.traces import FetchSpans, FetchSpansReply
 from kvstore.cluster.protocol.messages.usage import ReadRowSizes, RowSizesReply
 from kvstore.cluster.protocol.messages.watches import (
@@ -391,6 +392,8 @@ PeerRequest = (
     | AdoptPolicies
     | ReadQuotaUsage
     | ForgetReads
+    | FetchTokens
+    | StoreTokens
     | FetchSpans
     | ReadChangeLog
     | ListExpiringKeys
@@ -429,6 +432,8 @@ PeerReply = (
     | PoliciesAdopted
     | QuotaUsage
     | ReadsForgotten
+    | TableCopy
+    | TokensStored
     | FetchSpansReply
     | ChangeLogPage
     | ExpiringKeys
@@ -475,4 +480,5 @@ def is_safe_with_bad_clock(request: PeerRequest) -> bool:
     kind = type(request.request if type(request) is UnderEpoch else request)
     if kind is Forward:
         return type(request.change) is ReadBack  # type: ignore[union-attr]
-    return kind in (Heartbeat, ReadRecord, DigestRead, Scan, ReadRange, ReadRowSizes, StatsRequest, ReadHotKeys, Relay)
+    reads = ReadRecord, DigestRead, Scan, ReadRange, ReadRowSizes, FetchTokens
+    return kind in reads or kind in (Heartbeat, StatsRequest, ReadHotKeys, Relay)

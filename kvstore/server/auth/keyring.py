@@ -1,8 +1,9 @@
 """Caches the cluster's access tokens on a node, and limits how long the node may trust that cache.
 
-The node repeatedly reads the token table with strong consistency. The result is valid for VALID_FOR_S from the *start*
-of the read, and a node without a valid result rejects tokens. A revoked token therefore stops working on every node
-within that time, even if messages are delayed or lost.
+The node repeatedly makes a strong read of the token table, which a majority of either the table's replicas or the
+members can confirm (cluster/tokens). The result is valid for LEASE_S from the *start* of the read, and a node without a
+valid result rejects tokens. A revoked token therefore stops working on every node within that time, even if messages
+are delayed or lost.
 
 An offline token is the exception. The node accepts it for weak and eventual requests until its offline time has passed
 since the last successful read, or until a weak read shows that it was revoked.
@@ -21,6 +22,7 @@ import structlog
 
 from kvstore.api.parsers.text_files import read_token
 from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.tokens.lease import LEASE_S
 from kvstore.server.auth import tokens
 from kvstore.server.auth.expiry import ExpiryLog
 from kvstore.server.auth.permissions import ALL_PERMISSIONS, PermissionSet
@@ -28,18 +30,14 @@ from kvstore.server.auth.saved_tokens import SavedTokens, TokenSaver
 from kvstore.server.auth.tokens import TableVersion, Token, TokenRecord, TokenStore
 from kvstore.server.file_probe import FileProbe
 
-VALID_FOR_S = 4.0
-"""How long a node trusts its cached table of access tokens, counted from when it started to read the table. A revoked
-token must stop working within five seconds, and this value leaves one of them for requests in progress.
-"""
 REFRESH_INTERVAL_S = 0.5
-"""The time between two reloads of the access token table. The interval is short enough that several reloads can fail
-before the cached table expires.
+"""The time between the starts of two reloads of the access token table. The interval is short enough that several
+reloads can fail before the cached table expires.
 """
 RETRY_S = 0.1
 """The time before a failed read of the access token table is retried."""
 READ_TIMEOUT_S = 1.5
-"""The timeout for one read of the access token table."""
+"""The timeout for a weak read of the access token table."""
 MIN_PAUSE_S = 0.02
 """The minimum pause between two reads of the access token table, because unauthenticated clients can trigger a read."""
 log = structlog.get_logger()
@@ -179,12 +177,13 @@ class Keyring:
             self._waiters = []
             self._refresh_requested.clear()
             await self._reload_root()
+            due_s = self._loop.time() + REFRESH_INTERVAL_S
             succeeded = await self._refresh()
             for waiter in waiters:
                 set_result_once(waiter, succeeded)
             await asyncio.sleep(MIN_PAUSE_S)
             with suppress(TimeoutError):
-                async with asyncio.timeout(REFRESH_INTERVAL_S if succeeded else RETRY_S):
+                async with asyncio.timeout(due_s - self._loop.time() if succeeded else RETRY_S):
                     await self._refresh_requested.wait()
 
     async def _refresh(self) -> bool:
@@ -201,7 +200,7 @@ class Keyring:
     async def _read_table(self) -> bool:
         started_s = self._loop.time()
         started_ms = self._wall_ms()
-        found = await self._store.read_strongly(READ_TIMEOUT_S)
+        found = await self._store.read_current()
         if found is None:
             return False
         if found != self._adopted:
@@ -211,8 +210,8 @@ class Keyring:
         self._version = self._checked_version = found.version
         self._read_s = started_s
         self._read_ms = started_ms
-        self._valid_until_s = started_s + VALID_FOR_S
-        self._valid_until_ms = started_ms + int(VALID_FOR_S * 1000)
+        self._valid_until_s = started_s + LEASE_S
+        self._valid_until_ms = started_ms + int(LEASE_S * 1000)
         self._expiry_log.check(self.tokens, started_ms)
         return True
 

@@ -89,8 +89,8 @@ class TokenStore(Protocol):
     def cluster_id(self) -> str:
         """The id of the cluster that this node belongs to."""
 
-    async def read_strongly(self, timeout_s: float) -> TableVersion | None:
-        """Return the current table, or None if no majority replied."""
+    async def read_current(self) -> TableVersion | None:
+        """Return a table with every acknowledged change, or None if no majority of its replicas or members replied."""
 
     async def read_weakly(self, timeout_s: float) -> TableVersion | None:
         """Return the table of the nearest replica, which may be outdated or uncommitted, or None if none replied."""

@@ -15,6 +15,7 @@ from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.identity.membership_state import MembershipState
 from kvstore.cluster.model.history import Author
+from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.register import NotChanged, Register
 from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.policies import POLICIES_KEY, Policy
@@ -25,6 +26,7 @@ from kvstore.cluster.protocol.messages.repair import PartitionRepaired
 from kvstore.cluster.protocol.messages.stats import StatsRequest
 from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.snapshots.errors import TooFewReplicas
+from kvstore.cluster.tokens.register import TokenRegister
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.watching.events import WatchUnavailable
 from kvstore.cluster.watching.service import WatchService
@@ -152,6 +154,8 @@ class ClusterOperations:
         registers = self._cluster.locks.registers
         if not self._state.is_serving:
             raise NotChanged(self._not_serving.unavailable(registers.majority))
+        if key == TOKENS_KEY:
+            return TokenRegister(registers.of(key), self._cluster.token_copies, self._cluster.clock.monotonic_s)
         return registers.of(key)
 
     @property

@@ -29,10 +29,11 @@ class NodeTokenStore:
     def cluster_id(self) -> str:
         return self._state.topology().cluster_id
 
-    async def read_strongly(self, timeout_s: float) -> TableVersion | None:
-        before = self._state.topology()
-        found = await self._read(Level.STRONG, before.majority, timeout_s)
-        return None if before.is_expiring_tokens or self._state.topology().is_expiring_tokens else found
+    async def read_current(self) -> TableVersion | None:
+        copy = await self._cluster.token_copies.current() if self._state.is_serving else None
+        if copy is None or self._state.topology().is_expiring_tokens:
+            return None
+        return TableVersion(copy.version, copy.table)
 
     async def expire_all(self) -> None:
         """Expire every token for a forced recovery. Raises RegisterError if the table cannot be updated."""
@@ -47,7 +48,7 @@ class NodeTokenStore:
 
     async def read_weakly(self, timeout_s: float) -> TableVersion | None:
         if self._state.node_id not in self._state.topology().replicas_of(TOKENS_KEY):
-            return await self._read(Level.WEAK, 1, timeout_s)
+            return await self._read_nearest_replica(timeout_s)
         # The database is read directly, because a replica rejects reads just after a restart.
         try:
             state = (await self._services.engine.load([TOKENS_KEY])).get(TOKENS_KEY)
@@ -55,10 +56,10 @@ class NodeTokenStore:
             return None
         return None if state is None or isinstance(state, CorruptState) else _table_in(state.record)
 
-    async def _read(self, level: Level, needed: int, timeout_s: float) -> TableVersion | None:
+    async def _read_nearest_replica(self, timeout_s: float) -> TableVersion | None:
         if not self._state.is_serving:
             return None
-        found = await self._cluster.router.read(ReadRequest(TOKENS_KEY, level, needed, timeout_s))
+        found = await self._cluster.router.read(ReadRequest(TOKENS_KEY, Level.WEAK, 1, timeout_s))
         return _table_in(found.record) if isinstance(found, ReadOk) else None
 
     def load(self) -> bytes:

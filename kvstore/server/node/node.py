@@ -286,6 +286,7 @@ class Node:
         if not state.is_joining:
             await self._cluster.start()
             self._tasks.spawn(self._survey.run(), "look for a second cluster")
+            self._tasks.spawn(self._cluster.token_copies.run(), "keep a copy of the tokens")
             self._tasks.spawn(TokenAndCopySweeper(state, self._cluster).run(), "remove expired tokens and copy marks")
             if self._state.is_founding:
                 self._cluster.first_balance.start()

@@ -17,6 +17,7 @@ from tests.simulation.protocol import (
     register_presets,
     request_log_model,
     state_loss_model,
+    token_lease_model,
     wrong_clock_model,
 )
 from tests.simulation.protocol.fast_path_proposers import FastPathProposer, PlainPromiseProposer
@@ -55,6 +56,7 @@ def main(seeds: int = 20_000, first: int = 0) -> int:
     schedules += [("prepared ballots and hidden weak writes", later_write_model.is_correct)]
     schedules += [("the clock in a recovery", recovery_clock_model.is_correct)]
     schedules += [("policy leases", policy_lease_model.is_correct)]
+    schedules += [("token leases", token_lease_model.is_correct)]
     schedules += [("forgotten locks and tokens", lambda seed: ForgettingModel(seed).is_correct())]
     schedules += [("a lost page", lambda seed: LostPageModel(seed).is_correct())]
     for name, is_correct in schedules:

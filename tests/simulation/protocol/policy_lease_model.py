@@ -1,7 +1,8 @@
 """A model of policy changes that some members miss, with the product's PolicyLease.
 
 Members exchange delayed heartbeats, are cut off and suspended, and read the table late. Their clocks run at slightly
-different rates. No member may hold a lease on a table that is older than the last change which is in force.
+different rates, and distant members get longer grants. No member may hold a lease on a table that is older than the
+last change which is in force.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from dataclasses import dataclass
 from functools import cache, partial
 from random import Random
 
-from kvstore.cluster.history.lease import EXPIRED_AFTER_S, PolicyLease
+from kvstore.cluster.history.lease import EXPIRED_AFTER_S, LEASE_S, PolicyLease
+from kvstore.cluster.membership.distances import ROUTE_S_MAX
 from kvstore.cluster.membership.topology import Topology, initial_topology
 
 STEP_S = 0.05
@@ -47,6 +49,7 @@ class PolicyLeaseModel:
         self.leases = {member: lease_type(member, clock, lambda: topology, 0) for member, clock in self.clocks.items()}
         for lease in self.leases.values():
             lease.note_table(0, 0.0, 0)
+        self.round_trip_s = random.choice((0.0, ROUTE_S_MAX))
         self.cut_off: set[int] = set()
         self.suspended: set[int] = set()
         self.messages: list[tuple[int, int, int, Callable[[], None]]] = []
@@ -96,8 +99,8 @@ class PolicyLeaseModel:
                 self.messages.append(message)
 
     def _reply(self, asker: int, member: int, sent_s: float, sent_ms: int) -> None:
-        version = self.leases[member].version
-        self._send(member, asker, partial(self.leases[asker].note_reply, member, version, sent_s, sent_ms))
+        version, length_s = self.leases[member].version, self.leases[member].grant(self.round_trip_s)
+        self._send(member, asker, partial(self.leases[asker].note_reply, member, version, sent_s, sent_ms, length_s))
 
     def _change_policy(self) -> None:
         first = self.members[0]
@@ -107,7 +110,8 @@ class PolicyLeaseModel:
             if self.random.random() < (0.02 if member == self.members[-1] else 0.5):
                 clock = self.clocks[member]
                 self.leases[member].note_table(self.stored, clock.running_s, clock.wall_ms())
-                self.adopted_s[member] = self.clocks[first].running_s
+                age_s = clock.running_s - self.leases[member].version_since_s
+                self.adopted_s[member] = self.clocks[first].running_s - age_s
         if len(self.adopted_s) == len(self.members) or self.leases[first].is_in_force(self.adopted_s):
             self.in_force = self.stored
 
@@ -130,16 +134,21 @@ class CountsMembersInsteadOfReplicas(PolicyLease):
         return 2 * settled > len(self._topology().members)
 
 
+class ForgetsLongGrants(PolicyLease):
+    def grant(self, round_trip_s: float) -> float:
+        return LEASE_S + round_trip_s
+
+
 class IgnoresNewerTables(PolicyLease):
-    def note_reply(self, node_id: int, version: int, sent_s: float, sent_ms: int) -> None:
-        super().note_reply(node_id, 0, sent_s, sent_ms)
+    def note_reply(self, node_id: int, version: int, sent_s: float, sent_ms: int, length_s: float) -> None:
+        super().note_reply(node_id, 0, sent_s, sent_ms, length_s)
 
 
 class CountsFromTheReply(PolicyLease):
-    def note_reply(self, node_id: int, version: int, sent_s: float, sent_ms: int) -> None:
-        super().note_reply(node_id, version, self._now_s(), self._wall_ms())
+    def note_reply(self, node_id: int, version: int, sent_s: float, sent_ms: int, length_s: float) -> None:
+        super().note_reply(node_id, version, self._now_s(), self._wall_ms(), length_s)
 
 
 class IgnoresSuspension(PolicyLease):
-    def note_reply(self, node_id: int, version: int, sent_s: float, sent_ms: int) -> None:
-        super().note_reply(node_id, version, sent_s, 1 << 60)
+    def note_reply(self, node_id: int, version: int, sent_s: float, sent_ms: int, length_s: float) -> None:
+        super().note_reply(node_id, version, sent_s, 1 << 60, length_s)

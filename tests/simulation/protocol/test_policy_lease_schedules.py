@@ -10,6 +10,7 @@ from tests.simulation.protocol.policy_lease_model import (
     CountsFromTheReply,
     CountsMembersInsteadOfReplicas,
     DoesNotAwaitExpiry,
+    ForgetsLongGrants,
     IgnoresNewerTables,
     IgnoresSuspension,
     PolicyLeaseModel,
@@ -26,7 +27,14 @@ def test_no_lease_outlasts_a_change_that_is_in_force() -> None:
 
 @pytest.mark.parametrize(
     "mutant",
-    [DoesNotAwaitExpiry, CountsMembersInsteadOfReplicas, IgnoresNewerTables, CountsFromTheReply, IgnoresSuspension],
+    [
+        DoesNotAwaitExpiry,
+        CountsMembersInsteadOfReplicas,
+        IgnoresNewerTables,
+        CountsFromTheReply,
+        IgnoresSuspension,
+        ForgetsLongGrants,
+    ],
 )
 def test_schedules_catch_mutant(mutant: type[PolicyLease]) -> None:
     assert any(PolicyLeaseModel(seed, mutant).violation() == ESCAPE for seed in SEEDS)

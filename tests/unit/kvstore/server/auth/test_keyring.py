@@ -35,7 +35,7 @@ class Node:
         self.saves: list[bytes] = []
         self._task: asyncio.Task | None = None
 
-    async def read_strongly(self, timeout_s: float) -> TableVersion | None:
+    async def read_current(self) -> TableVersion | None:
         return self.committed
 
     async def read_weakly(self, timeout_s: float) -> TableVersion | None:

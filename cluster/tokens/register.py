@@ -1,0 +1,43 @@
+"""The register through which operators read and change the token table."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged, Register, RegisterFunction, RegisterResult
+from kvstore.cluster.model.requests import ReplicasUnavailable, TimedOut, Unknown
+from kvstore.cluster.tokens.copies import TokenCopies
+
+
+class TokenRegister:
+    """Implements the Register protocol, and returns a table only once it is in force on all members.
+
+    That includes reads. The coordinator of a revocation may have died before it told the members, and an operator who
+    no longer finds the token must be able to rely on that.
+    """
+
+    def __init__(self, stored: Register, copies: TokenCopies, now_s: Callable[[], float]) -> None:
+        self._stored = stored
+        self._copies = copies
+        self._now_s = now_s
+
+    async def read(self, timeout_s: float) -> bytes | None:
+        deadline_s = self._now_s() + timeout_s
+        self._copies.require_majority()
+        table = await self._stored.read(timeout_s)
+        await self._copies.announce(deadline_s)
+        return table
+
+    async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
+        deadline_s = self._now_s() + timeout_s
+        self._copies.require_majority()
+        result = await self._stored.change(function, timeout_s)
+        try:
+            await self._copies.announce(deadline_s)
+        except NotChanged as error:
+            if not result.is_new:
+                raise
+            reason = error.reason
+            needed, got = (reason.needed, reason.got) if isinstance(reason, ReplicasUnavailable | TimedOut) else (1, 0)
+            raise MayBeChanged(Unknown(needed, got, (), None)) from None
+        return result
