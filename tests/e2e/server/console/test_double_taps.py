@@ -83,3 +83,10 @@ def test_questions_of_the_editor_ignore_taps(page: Page) -> None:
     click(page.get_by_role("alertdialog"), "Cancel")
     expect(page.get_by_role("alertdialog")).to_have_count(0)
     assert_question_waits(page, "Cancel", "Discard changes")
+
+
+@pytest.mark.extended
+def test_question_of_the_consistency_page_ignores_taps(page: Page) -> None:
+    open_page(page, "levels")
+    page.get_by_label("Key", exact=True).fill("tap/key")
+    assert_question_waits(page, "Delete strong", "Delete the key")

@@ -28,8 +28,6 @@ from tests.support.console import (
 from tests.support.http_client import HttpResponse, kv_path
 from tests.support.relay import CUT, Relay, http_error
 
-pytestmark = pytest.mark.extended
-
 PROXY_ERROR = http_error(502)
 
 
@@ -93,6 +91,7 @@ def ask_to_remove_policy(page: Page, cluster: ClusterHarness, key: str) -> str:
     return "Remove the policy"
 
 
+@pytest.mark.extended
 def test_retry_of_a_save_recognises_its_write_and_spares_a_later_one(
     page: Page, cluster: ClusterHarness, relay: Relay, key: str
 ) -> None:
@@ -112,6 +111,7 @@ def test_retry_of_a_save_recognises_its_write_and_spares_a_later_one(
     assert stored(cluster, key).body == b"later"
 
 
+@pytest.mark.extended
 def test_retry_of_a_creation_needs_no_read_permission(page: Page, cluster: ClusterHarness, relay: Relay) -> None:
     page.goto("/ui#new?prefix=inbox/new")
     sign_in(page, create_token(cluster, "write-only", "write:inbox/"))
@@ -122,6 +122,7 @@ def test_retry_of_a_creation_needs_no_read_permission(page: Page, cluster: Clust
     expect(page.get_by_role("status")).to_have_text("Saved inbox/new.")
 
 
+@pytest.mark.extended
 def test_retry_of_an_overwrite_recognises_its_write(
     page: Page, cluster: ClusterHarness, relay: Relay, key: str
 ) -> None:
@@ -136,6 +137,7 @@ def test_retry_of_an_overwrite_recognises_its_write(
     expect(page.get_by_role("status")).to_have_text("Saved.")
 
 
+@pytest.mark.extended
 def test_retry_of_a_save_that_never_arrived_reports_a_real_conflict(
     page: Page, cluster: ClusterHarness, relay: Relay, key: str
 ) -> None:
@@ -150,6 +152,7 @@ def test_retry_of_a_save_that_never_arrived_reports_a_real_conflict(
     assert stored(cluster, key).body == b"theirs"
 
 
+@pytest.mark.extended
 def test_retry_that_comes_too_late_does_not_deny_the_first_write(
     page: Page, cluster: ClusterHarness, relay: Relay, key: str
 ) -> None:
@@ -165,6 +168,7 @@ def test_retry_that_comes_too_late_does_not_deny_the_first_write(
 
 
 @pytest.mark.parametrize("text", ["old", "edited again"])
+@pytest.mark.extended
 def test_other_text_after_an_unknown_outcome_does_not_deny_the_first_write(
     page: Page, cluster: ClusterHarness, relay: Relay, key: str, text: str
 ) -> None:
@@ -180,6 +184,7 @@ def test_other_text_after_an_unknown_outcome_does_not_deny_the_first_write(
     assert stored(cluster, key).body == text.encode()
 
 
+@pytest.mark.extended
 def test_requests_that_the_browser_resends_get_their_first_result(
     page: Page, cluster: ClusterHarness, relay: Relay, key: str
 ) -> None:
@@ -210,6 +215,7 @@ def test_retry_of_a_delete_recognises_its_write_and_spares_a_later_one(
 @pytest.mark.parametrize(
     ("ask", "result"), [(ask_to_restore, "Restored."), (ask_to_delete_folder, "The folder has no keys.")]
 )
+@pytest.mark.extended
 def test_retry_of_a_restore_or_a_folder_delete_succeeds(
     page: Page, cluster: ClusterHarness, relay: Relay, key: str, ask: Callable[..., str], result: str
 ) -> None:
@@ -239,6 +245,7 @@ def fail_after_leaving(page: Page, label: str) -> None:
     page.unroute("**/v1/**")
 
 
+@pytest.mark.extended
 def test_save_that_fails_after_leaving_is_reported_and_keeps_the_text(
     page: Page, cluster: ClusterHarness, key: str
 ) -> None:
@@ -252,6 +259,7 @@ def test_save_that_fails_after_leaving_is_reported_and_keeps_the_text(
 
 
 @pytest.mark.parametrize("ask", [ask_to_delete, ask_to_delete_folder, ask_to_restore, ask_to_remove_policy])
+@pytest.mark.extended
 def test_other_change_that_fails_after_leaving_is_reported(
     page: Page, cluster: ClusterHarness, key: str, ask: Callable[..., str]
 ) -> None:
@@ -259,6 +267,7 @@ def test_other_change_that_fails_after_leaving_is_reported(
     expect(page.get_by_role("dialog").get_by_role("button")).to_have_text(["Close", "Go back"])
 
 
+@pytest.mark.extended
 def test_overwrite_asks_before_the_stored_version_expires_sooner(page: Page, cluster: ClusterHarness, key: str) -> None:
     put(cluster, key, ttl="10m")
     edit(page, key)
@@ -275,6 +284,7 @@ def test_overwrite_asks_before_the_stored_version_expires_sooner(page: Page, clu
     assert 600 < float(stored(cluster, key).headers["kv-expires-in"]) <= 3_600
 
 
+@pytest.mark.extended
 def test_cancel_asks_only_after_an_edit(page: Page, key: str) -> None:
     edit(page, key)
     click(page, "Cancel")
@@ -291,6 +301,7 @@ def test_cancel_asks_only_after_an_edit(page: Page, key: str) -> None:
     expect(page.get_by_label("Key prefix")).to_be_visible()
 
 
+@pytest.mark.extended
 def test_folder_is_deleted_on_a_disk_that_is_too_full_for_an_idempotency_record(
     browser: Browser, tmp_path: Path
 ) -> None:
