@@ -148,7 +148,7 @@ def test_secret_is_gone_after_leaving_the_page(page: Page, cluster: ClusterHarne
     for leave, come_back in (
         (page.go_back, page.go_forward),
         (lambda: page.goto("/ui/icon.svg"), page.go_back),
-        (lambda: page.locator("#sign-out").dispatch_event("click"), lambda: sign_in(page)),
+        (lambda: page.locator("#sign-out").dispatch_event("click"), lambda: open_tokens(page)),
     ):
         submit(page, f"Rotate {name}")
         secret = shown_secret(page)

@@ -8,7 +8,7 @@ export function openDialog(title, ...body) {
   const dialog = h("dialog", { ariaLabel: titleElement.textContent }, titleElement, body);
   dialog.addEventListener("close", () => {
     dialog.remove();
-    if (document.activeElement === document.body) document.querySelector("h1").focus();
+    if (document.activeElement === document.body) document.querySelector("h1")?.focus();
   });
   document.body.append(dialog);
   dialog.showModal();
