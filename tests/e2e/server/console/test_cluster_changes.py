@@ -60,6 +60,7 @@ def test_removed_node_says_so_and_calls_no_member_down(browser: Browser, nodes: 
         until_ok(lambda: call_as_root(nodes, "POST", "/v1/cluster/commit"))
         expect(card(page, "This node was removed")).to_contain_text("n3 serves no keys")
         expect(page.locator(".problem")).to_have_count(1)
+        expect(card(page, "All nodes are healthy")).to_have_count(0)
         for name in ("Placement", "Requests", "Consistency levels", "Overview"):
             follow(page, name)
             expect(page.get_by_role("main")).to_contain_text("This node was removed")

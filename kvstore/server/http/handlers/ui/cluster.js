@@ -17,7 +17,8 @@ export async function readStatus(query) {
 /** Return a status, or throw Problem if it comes from a removed node, to which all members seem to be down. */
 export function requireMember(status) {
   if (!status.removed) return status;
-  throw new Problem(503, `This node was removed: ${status.node} is no longer a member. Open the console of a member.`);
+  const detail = `This node was removed: ${status.node} is no longer a member. Open the console of a member.`;
+  throw new Problem(503, detail, { removed: true });
 }
 
 export const readCluster = async () => requireMember(await readStatus());

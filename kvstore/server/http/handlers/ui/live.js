@@ -24,7 +24,8 @@ export function live(subject, read, { draw = (content) => content, isMinor = fal
   const describeFailure = (problem) => {
     isDenied = problem.status === 401 || problem.status === 403;
     if (problem.status === 403) return [card("", `${subject}: permission denied`, note(problem.message))];
-    const last = region.querySelector(":scope > [data-key]");
+    // A removed node will not recover, so its earlier content must not stay.
+    const last = problem.fields?.removed ? null : region.querySelector(":scope > [data-key]");
     last?.classList.add("stale");
     const title = `${subject}: unavailable`;
     return [isMinor ? note(`${title}.`) : card("bad", title, p(problem.message)), last].filter(Boolean);
