@@ -57,7 +57,8 @@ async def test_browser_gets_an_html_page_with_the_node_status_and_the_reference(
     assert f'<a href="//{node.view.members[1].http}/">n2</a>' in page
     assert f"curl -X PUT http://127.0.0.1:{node.port}/v1/kv/greeting" in page
     assert all(f'id="{anchor}"' in page for anchor in re.findall(r'href="#([^"]+)"', page))
-    assert re.findall(r"<(?:script|img|link)|\b(?:src|on\w+)=|url\(", page) == []
+    without_own_script = page.replace('<script type="module" src="ui/home.js"></script>', "", 1)
+    assert re.findall(r"<(?:script|img|link)|\b(?:src|on\w+)=|url\(", without_own_script) == []
 
 
 async def test_links_and_the_server_url_stay_below_the_path_of_a_proxy(node: HttpNode) -> None:
