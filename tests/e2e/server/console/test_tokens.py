@@ -228,7 +228,7 @@ def test_page_offers_only_what_the_token_allows(page: Page, cluster: ClusterHarn
     submit(page, "Revoke parent")
     expect(page.locator("tbody tr")).to_have_count(3)
     click(page, "New token")
-    expect(page.locator("dialog label")).to_have_text(["Name", "Permissions", "Lifetime", "Rate limit"])
+    expect(page.locator("dialog .field")).to_have_text(["Name", "Permissions", "Lifetime", "Rate limit"])
     click(page, "Cancel")
     sign_out(page)
     page.goto("/ui#tokens")
