@@ -31,7 +31,8 @@ def test_public_result_has_exactly_the_settings() -> None:
 @pytest.mark.parametrize("client", [kvstore.Client, kvstore.AsyncClient])
 @pytest.mark.parametrize("method", ["set_policy", "update_policy"])
 def test_client_method_takes_exactly_the_settings(client, method) -> None:
-    assert [*inspect.signature(getattr(client, method)).parameters] == ["self", "prefix", *NAMES, "timeout"]
+    parameters = inspect.signature(getattr(client, method)).parameters
+    assert [*parameters] == ["self", "prefix", *NAMES, "literal", "timeout"]
 
 
 def test_key_inherits_every_setting() -> None:
