@@ -130,7 +130,7 @@ def token_command() -> None:
     help="Grant read, write, lock or admin permission for a key prefix, such as read:app/. Repeat the option for each "
     "grant. No permission includes another.",
 )
-@option("--literal", is_flag=True, help="Take each prefix of --allow as written, with any *, spaces and commas.")
+@click.option("--literal", is_flag=True, help="Take each prefix of --allow as written, with any *, spaces and commas.")
 @option(
     "--expires",
     type=ParsedType("duration", _parse_lifetime),
