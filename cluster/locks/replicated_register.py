@@ -112,7 +112,8 @@ class ReplicatedRegister:
         deadline_s = self._context.clock.monotonic_s() + timeout_s
         outcome = await self._compute(function, deadline_s) if registers.is_primary_of_key(self.key) else None
         if isinstance(outcome, ComputeResult):
-            result = RegisterResult(outcome.record.value if outcome.record is not None else None, outcome.is_new)
+            value, version = (outcome.record.value, outcome.record.version) if outcome.record else (None, 0)
+            result = RegisterResult(value, outcome.is_new, version)
         elif outcome is None or (
             isinstance(outcome, NotApplied) and registers.services.is_replaced_as_primary(self.key)
         ):
@@ -137,7 +138,7 @@ class ReplicatedRegister:
                 now_ms = max(now_ms, unix_ms_of(record.version))
             after = function(before, now_ms)
             if after is None:
-                return RegisterResult(before, is_new=False)
+                return RegisterResult(before, is_new=False, version=record.version if record else 0)
             # Only a ballot is certainly later than the tokens of a forgotten lock, so such a lock gets a version first.
             is_placeholder = before is None and self._is_lock
             if is_placeholder:
@@ -148,7 +149,7 @@ class ReplicatedRegister:
             put = PutChange(after, CONTENT_TYPE, condition, self._expiry_of(after, now_ms))
             outcome = await self._registers.services.propose(self.key, put, deadline_s)
             if isinstance(outcome, WriteOk) and not is_placeholder:
-                return RegisterResult(after, is_new=True)
+                return RegisterResult(after, is_new=True, version=outcome.version)
             if not isinstance(outcome, WriteOk | Conflict):
                 raise _register_error(outcome)
         raise NotChanged(NodeOverloaded(RETRY_AFTER_S))  # Every attempt lost to a concurrent change.

@@ -22,7 +22,7 @@ from kvstore.cluster.model.requests import ReplicasUnavailable
 from kvstore.cluster.protocol.messages.heartbeats import HeartbeatReply
 from kvstore.cluster.protocol.messages.replication import PeerResult, Respond, Unhealthy
 from kvstore.cluster.protocol.messages.tokens import FetchTokens, StoreTokens, TableCopy, TokensStored
-from kvstore.cluster.tokens.lease import SavedCopy, TokenLease, needs_announcements
+from kvstore.cluster.tokens.lease import ReadStart, SavedCopy, TokenLease, needs_announcements
 
 SAVED_TOKENS = "token_table"
 """The node metadata key that stores the SavedCopy."""
@@ -96,7 +96,7 @@ class TokenCopies:
         """
         began_s = self._now_s()
         deadline_s = began_s + self._timeout_s
-        reading = self._services.tasks.spawn(self._try_read(), "read the tokens")
+        reading: asyncio.Task[TableCopy | None] = self._services.tasks.spawn(self._try_read(), "read the tokens")
         while not self.lease.is_confirmed_since(began_s):
             if not reading.done():
                 await asyncio.wait([reading], timeout=POLL_S)
@@ -110,11 +110,11 @@ class TokenCopies:
 
     async def _try_read(self) -> TableCopy | None:
         try:
-            return await self._read(self._now_s() + self._timeout_s)
+            return await self.read(self._now_s() + self._timeout_s)
         except NotChanged:
             return None
 
-    async def _read(self, deadline_s: float) -> TableCopy:
+    async def read(self, deadline_s: float) -> TableCopy:
         """Read the table at the strong level, and adopt it. Raises NotChanged."""
         while True:
             start = self.lease.begin_read()
@@ -123,9 +123,14 @@ class TokenCopies:
                 raise NotChanged(ReplicasUnavailable(start.topology.majority, 0, (), reason))
             record = await self._keys.read(TOKENS_KEY, deadline_s - self._now_s())
             version, table = (record.version, record.value) if record else (0, None)
-            if self.lease.note_read(start, version, table) and (copy := self.lease.copy):
-                self._save()
+            if copy := self._note_read(start, version, table):
                 return copy
+
+    def _note_read(self, start: ReadStart, version: int, table: bytes | None) -> TableCopy | None:
+        if start.topology.is_expiring_tokens or not self.lease.note_read(start, version, table):
+            return None
+        self._save()
+        return self.lease.copy
 
     # -- peers -------------------------------------------------------------------------------------------------------
 
@@ -163,13 +168,17 @@ class TokenCopies:
         if needs_announcements(topology) and not self.lease.is_majority(live):
             raise self._too_few_members(live)
 
-    async def announce(self, deadline_s: float) -> None:
-        """Put the committed table into force, so that no majority confirms an earlier one. Raises NotChanged."""
+    async def announce(self, start: ReadStart, version: int, table: bytes | None, deadline_s: float) -> None:
+        """Put the result of a strong read or change into force, so that no majority confirms an earlier table.
+
+        Raises NotChanged.
+        """
+        copy = self._note_read(start, version, table)
         while needs_announcements(self._services.topology()):
-            copy = await self._read(deadline_s)
-            if copy == self._announced or await self._store_on_majority(copy, deadline_s):
+            if copy and (copy == self._announced or await self._store_on_majority(copy, deadline_s)):
                 self._announced = copy
                 return
+            copy = await self.read(deadline_s)
 
     async def _store_on_majority(self, copy: TableCopy, deadline_s: float) -> bool:
         """Return False if the topology has changed first.

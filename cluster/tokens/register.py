@@ -24,16 +24,18 @@ class TokenRegister:
     async def read(self, timeout_s: float) -> bytes | None:
         deadline_s = self._now_s() + timeout_s
         self._copies.require_majority()
-        table = await self._stored.read(timeout_s)
-        await self._copies.announce(deadline_s)
-        return table
+        start = self._copies.lease.begin_read()
+        copy = await self._copies.read(deadline_s)
+        await self._copies.announce(start, copy.version, copy.table, deadline_s)
+        return copy.table
 
     async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
         deadline_s = self._now_s() + timeout_s
         self._copies.require_majority()
+        start = self._copies.lease.begin_read()
         result = await self._stored.change(function, timeout_s)
         try:
-            await self._copies.announce(deadline_s)
+            await self._copies.announce(start, result.version, result.value, deadline_s)
         except NotChanged as error:
             if not result.is_new:
                 raise

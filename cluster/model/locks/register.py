@@ -29,6 +29,8 @@ class RegisterResult(msgspec.Struct, frozen=True, gc=False):
     """The register's value after the change. The value is committed, so no later read returns an older one."""
     is_new: bool
     """True if the function wrote a new value, and False if it left the register unchanged."""
+    version: int = 0
+    """The version of the key that holds `value` in a cluster, or 0 if there is none."""
 
 
 class RegisterError(Exception):

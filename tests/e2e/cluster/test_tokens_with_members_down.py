@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.cluster.tokens.lease import LEASE_S
 from tests.e2e.cluster.test_forced_recovery import TOKEN, cluster_with_tokens, is_listening
+from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.tokens import call_with_token
 
@@ -42,7 +43,6 @@ def assert_status_lasts(cluster: ClusterHarness, nodes: list[str], secret: str, 
         time.sleep(0.2)
 
 
-@pytest.mark.timeout(600)
 def test_tokens_survive_each_pair_of_stopped_members(cluster: ClusterHarness) -> None:
     secret = create(cluster, "n1", "shop")
     pairs_of_replicas = []
@@ -72,3 +72,38 @@ def test_tokens_survive_each_pair_of_stopped_members(cluster: ClusterHarness) ->
         wait_until(lambda node=node: is_listening(cluster, node), f"{node} to respond")
     wait_until(lambda: statuses(cluster, [replaced, *running], secret) == {200}, "the token to work")
     assert_status_lasts(cluster, [replaced, *running], secret, 200)
+
+
+def kill_two_replicas_of_the_table(cluster: ClusterHarness) -> list[str]:
+    """Kill the first pair of members without which the tokens cannot be listed, and return the other members."""
+    for pair in combinations(cluster.names, 2):
+        running = cluster.others(*pair)
+        cluster.kill(*pair)
+        if call_with_token(cluster, running[0], TOKEN, "GET", "/v1/tokens").status != 200:
+            return running
+        for node in pair:
+            cluster.spawn(node)
+        cluster.wait_ready()
+    raise AssertionError("every pair left the table a majority")
+
+
+def test_tokens_work_throughout_a_join_and_expire_in_a_forced_recovery(tmp_path) -> None:
+    with cluster_with_tokens(tmp_path, 3) as cluster:
+        cli = Cli([cluster.url("n1")], {"KVSTORE_TOKEN": TOKEN})
+        secrets = [create(cluster, "n1", "first")]
+        assert cli("cluster", "join", "--wait", "60s", cluster.add(), cluster.add()).code == 0
+        with cli.started("cluster", "commit") as command:
+            while command.poll() is None:
+                secrets.append(create(cluster, "n2", f"during{len(secrets)}"))
+                assert statuses(cluster, ["n1", "n2", "n3"], secrets[-1]) == {200}
+        assert command.returncode == 0
+        cluster.wait_ready()
+
+        running = kill_two_replicas_of_the_table(cluster)
+        assert_status_lasts(cluster, running, secrets[-1], 200)
+
+        cli = Cli([cluster.url(running[0])], {"KVSTORE_TOKEN": TOKEN})
+        assert cli("cluster", "recover", "--accept-data-loss").code == 0
+        wait_until(lambda: statuses(cluster, running, secrets[0]) == {401}, "the token to expire")
+        assert cli("token", "extend", "first", "--expires", "90d").code == 0
+        wait_until(lambda: statuses(cluster, running, secrets[0]) == {200}, "the token to work")

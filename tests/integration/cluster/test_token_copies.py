@@ -107,6 +107,15 @@ async def test_table_is_confirmed_over_slow_links() -> None:
     assert all(node.policies.lease.is_held() for node in m.cluster.nodes)
 
 
+@pytest.mark.parametrize("via", range(5))
+async def test_announced_copy_has_the_version_of_the_key(via: int) -> None:
+    m = await five_members()
+    await m.write(via, b"new")
+    node = m.cluster.nodes[via]
+    announced = node.token_copies.lease.copy
+    assert announced.version == (await node.locks.registers.keys.read(TOKENS_KEY, 2.0)).version
+
+
 async def test_restarted_member_grants_leases_with_its_saved_copy() -> None:
     m = await five_members()
     await m.cluster.kill(m.a)
