@@ -32,7 +32,8 @@ async def test_overloaded_node_admits_only_vital_routes(start_node: StartNode) -
         for status, raw_headers, _ in await send_both_ways(node, method, path, route, "Host: localhost"):
             assert (status == 503) is (route.kind != VITAL), (method, path)
             assert (b"\r\nRetry-After: 1\r\n" in raw_headers) is (route.kind != VITAL), (method, path)
-    assert len(node.operations.requests) == 1
+    health_check = {"member_reports", "quota_usage"}
+    assert [name for name, *_ in node.operations.calls if name not in health_check] == ["begin_read"]
     node.resume()
 
 
