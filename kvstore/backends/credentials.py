@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.api.parsers.addresses import is_remote
+from kvstore.backends.tls_error_queue import IsolatedSSLObject
 from kvstore.process.interruptions import raise_if_interruption
 
 File = str | os.PathLike[str]
@@ -134,6 +135,7 @@ class Credentials:
         with _naming_options_on_error("ca"):
             trusted = pem.certificates_pem(*pem.read_certificates(Path(self.ca))).decode() if self.ca else None
             context = ssl.create_default_context(cadata=trusted)
+        context.sslobject_class = IsolatedSSLObject
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An intermediate CA may be trusted directly.
         if self.ca:
             # Python's default strict checks reject a CA without keyUsage, such as one made by

@@ -6,6 +6,7 @@ A request is sent once. It follows no redirect and no HTTP_PROXY, which could se
 from __future__ import annotations
 
 import socket
+import ssl
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import cache
@@ -22,6 +23,7 @@ from kvstore.backends.cluster.transport.messages import encode_request, fixed_he
 from kvstore.backends.cluster.transport.response_parser import ResponseParser
 from kvstore.backends.cluster.transport.sockets import is_unusable, port_of
 from kvstore.backends.credentials import Credentials
+from kvstore.backends.tls_error_queue import clear_error_queue
 from kvstore.loadtest.responses import LoadResponse
 
 CONNECT_TIMEOUT_S = 5.0
@@ -75,6 +77,8 @@ class ConnectionPool:
                 reusable.append(connection)
                 connection = None
         except (OSError, ValueError, IndexError) as error:
+            if isinstance(connection, ssl.SSLSocket):
+                clear_error_queue()  # All users share one thread.
             return LoadResponse(0, {}, b"", error)
         finally:
             if connection is not None:

@@ -50,6 +50,8 @@ class Relay:
         self._listener = socket.create_server(at)
         scheme = target.partition("://")[0] if "://" in target else "http"
         self.address = f"{scheme}://{at[0]}:{self._listener.getsockname()[1]}"
+        self.connections: list[_Connection] = []
+        """All connections so far, including the closed ones."""
         self.from_clients = bytearray()
         self.from_server = bytearray()
         self.delay_s = delay_s
@@ -121,6 +123,7 @@ class Relay:
             for end in (client, server):
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection = _Connection(client, server)
+            self.connections.append(connection)
             responses = threading.Thread(target=self._forward_responses, args=(connection,), daemon=True)
             responses.start()
             try:

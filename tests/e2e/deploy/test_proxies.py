@@ -22,6 +22,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from kvstore.backends.tls_error_queue import clear_error_queue
 from kvstore.tls.authority import Authority
 from tests.e2e.deploy.proxies import WHOLE_PATHS, running_proxy, single_node
 from tests.support.cluster_harness import ClusterHarness, wait_until
@@ -138,8 +139,10 @@ class Endpoint:
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         with self._tls.wrap_socket(plain, server_hostname="localhost") as tls_socket:
             for piece in (*pieces, LAST):
-                with suppress(ConnectionError, ssl.SSLError):
+                try:
                     tls_socket.sendall(piece.encode())
+                except ConnectionError, ssl.SSLError:  # The proxy has rejected an earlier piece.
+                    clear_error_queue()
                 self.check_other_users()
             with suppress(ConnectionError, ssl.SSLError):
                 while data := tls_socket.recv(65536):
