@@ -302,15 +302,38 @@ def test_cancel_asks_only_after_an_edit(page: Page, key: str) -> None:
 
 
 @pytest.mark.extended
-def test_folder_is_deleted_on_a_disk_that_is_too_full_for_an_idempotency_record(
+def test_key_and_folder_are_deleted_on_a_disk_that_is_too_full_for_an_idempotency_record(
     browser: Browser, tmp_path: Path
 ) -> None:
     node = SmallDiskCluster(tmp_path, nodes=1, replicas=1)
     node.mount()
-    with node, open_console(browser, node.url("n1")) as page:
-        put(node, "full/a")
+    with node, Relay(node.url("n1")) as relay, open_console(browser, relay.address) as page:
+        for name in ("full/a", "..", "changed", "lost"):
+            operation = {"op": "put", "key": name, "value": "old"}
+            assert call_as_root(node, "POST", "/v1/txn", {"operations": [operation]}).status == 200
+        page.goto("/ui#key?key=changed")
+        click(page, "Delete")
+        put(node, "changed", b"new")
         node.fill(leave=DISK_BYTES // 100)
         wait_until(lambda: call_as_root(node, "PUT", kv_path("probe"), b"v").status == 507, "the disk to be full")
+        click(page, "Delete the key")
+        expect(card(page, "Conflict")).to_contain_text("Nothing was deleted")
+        assert stored(node, "changed").body == b"new"
+
+        page.goto("/ui#key?key=..")
+        click(page, "Delete")
+        click(page, "Delete the key")
+        expect(page.get_by_label("Key prefix")).to_be_visible()
+
+        page.goto("/ui#key?key=lost")
+        click(page, "Delete")
+        relay.fail_after(lambda request: request.startswith(b"POST /v1/batch"), PROXY_ERROR)
+        click(page, "Delete the key")
+        expect_unknown(page)
+        click(page, "Try again")
+        expect(page.get_by_label("Key prefix")).to_be_visible()
+        assert [stored(node, name).status for name in ("..", "lost")] == [404, 404]
+
         page.goto("/ui#delete-folder?prefix=full/")
         click(page, "Delete 1 key")
         expect(page.get_by_role("status")).to_have_text("Deleted 1 key.")

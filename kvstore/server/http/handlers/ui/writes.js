@@ -1,7 +1,8 @@
 // Writes keys with idempotency keys, so that a repeated request gets the result of the first one. A request can be
 // repeated by the user, or by the browser, which does so silently if its connection closes without a response.
 
-import { timeout, write } from "./api.js";
+import { Problem, timeout, write } from "./api.js";
+import { readKey } from "./store.js";
 
 /** The cluster remembers an idempotency key for ten minutes. The rest is a margin for the clocks. */
 const REMEMBERED_MS = 9 * 60_000;
@@ -23,6 +24,17 @@ export async function writeOnce(method, path, parameters, body = undefined, idem
   }
 }
 
+/**
+ * Send a conditional delete in a batch, which needs no free disk space. Throws Problem if the key remains.
+ * Nothing records the request, so a repeated one can recognise its own work only by the key's absence.
+ */
+async function deleteUnrecorded(operation) {
+  const { results } = await write("POST", "/v1/batch", { consistency: "strong", timeout }, { operations: [operation] });
+  const [result] = results;
+  if (result.status === 200 || (result.status === 412 && !(await readKey(operation.key)))) return;
+  throw new Problem(result.status, result.detail, result);
+}
+
 /** Sends the conditional writes of one form or page, and remembers those whose outcome is unknown. */
 export class ConditionalWriter {
   /** The writes with an unknown outcome, by request body. A successful write clears them. */
@@ -39,17 +51,22 @@ export class ConditionalWriter {
    */
   async writeIfUnchanged(key, expected, operation) {
     const condition = expected ? { if_match: expected.version } : { create: true };
-    const body = JSON.stringify({ operations: [{ ...operation, key, ...condition }] });
+    const conditional = { ...operation, key, ...condition };
+    const body = JSON.stringify({ operations: [conditional] });
     const first = this.#unresolved.get(body) ?? { idempotencyKey: newIdempotencyKey(), sentAtMs: Date.now() };
     try {
-      await writeOnce("POST", "/v1/txn", {}, body, first.idempotencyKey);
+      await writeOnce("POST", "/v1/txn", {}, body, first.idempotencyKey).catch((problem) => {
+        if (operation.op !== "delete" || problem.fields.code !== "disk-full") throw problem;
+        first.isUnrecorded = true;
+        return deleteUnrecorded(conditional);
+      });
       this.#unresolved.clear();
       return true;
     } catch (problem) {
       if (problem.isUnknown) this.#unresolved.set(body, { ...first, problem });
       if (problem.status !== 412) throw problem;
-      // Once the cluster has forgotten the first attempt, a retry can conflict with it.
-      if (Date.now() - first.sentAtMs < REMEMBERED_MS) this.#unresolved.delete(body);
+      // If the cluster has no record of the first attempt, or no longer has one, a retry can conflict with it.
+      if (!first.isUnrecorded && Date.now() - first.sentAtMs < REMEMBERED_MS) this.#unresolved.delete(body);
       return false;
     }
   }
