@@ -10,15 +10,16 @@ from playwright.sync_api import expect
 from kvstore.tls.authority import Authority
 from tests.e2e.deploy.production_guide import ADDRESSES
 from tests.e2e.deploy.proxies import running_proxy
-from tests.support.console import card, cluster_with_tokens, launch_browser, sign_in
+from tests.support.console import card, cluster_with_tokens, create_token, launch_browser, sign_in
 from tests.support.tls_cluster import client_context
+from tests.support.tokens import ROOT_TOKEN
 
 pytestmark = [pytest.mark.cluster, pytest.mark.extended]
 
 
-@pytest.mark.parametrize("survivor", ["n3", "n1"])
+@pytest.mark.parametrize(("survivor", "user"), [("n3", "root"), ("n1", "root"), ("n3", "app")])
 @pytest.mark.parametrize("proxy", ["nginx", "haproxy"])
-def test_console_shows_the_lost_quorum_on_every_load(proxy: str, survivor: str, tmp_path: Path) -> None:
+def test_console_shows_the_lost_quorum_on_every_load(proxy: str, survivor: str, user: str, tmp_path: Path) -> None:
     authority = Authority(tmp_path / "certs")
     cluster = cluster_with_tokens(tmp_path)
     cluster.tls = client_context(authority.cert)
@@ -34,10 +35,13 @@ def test_console_shows_the_lost_quorum_on_every_load(proxy: str, survivor: str, 
     ):
         page = context.new_page()
         page.goto(f"https://127.0.0.1:{port}/ui")
-        sign_in(page)
+        sign_in(page, ROOT_TOKEN if user == "root" else create_token(cluster, user, "read:app/"))
         expect(page.get_by_role("banner")).to_contain_text("node n1")
         cluster.kill(*cluster.others(survivor))
-        expect(page.get_by_role("banner")).to_contain_text(f"node {survivor}")
+        if user == "root":
+            expect(page.get_by_role("banner")).to_contain_text(f"node {survivor}")
+        else:  # The node accepts an ordinary token until its copy of the tokens is too old.
+            expect(card(page, "No quorum")).to_contain_text("Quorum unavailable: this node", timeout=30_000)
         expect(card(page, "No quorum")).to_be_visible()
         for _ in range(10):
             assert page.reload().status == 200

@@ -1,7 +1,7 @@
 // Shows the node's judgement of whether the cluster serves all keys, and of how many more nodes may fail.
 
 import { requireMember } from "./cluster.js";
-import { card, p } from "./dom.js";
+import { card, note, p } from "./dom.js";
 import { fetchJudgement } from "./problems.js";
 
 export const isReachable = ({ state }) => state !== "down" && state !== "suspect";
@@ -15,6 +15,13 @@ export async function availability() {
   const isDegraded = Object.keys({ ...missing, ...doubtful }).length > 0;
   const servingTone = isDegraded ? "warn" : "good";
   return { tone: isServing ? servingTone : "bad", text: p(summary), missing };
+}
+
+/** Return the card for a node that cannot verify the token without a quorum, or false for any other Problem. */
+export function lostQuorumCard({ fields, message }) {
+  if (fields?.code !== "quorum-unavailable" || fields.removed) return false;
+  const hint = note("Without a quorum, only the root token and tokens with the offline option work.");
+  return card("bad", "No quorum", p(message), hint);
 }
 
 /** Return a card that names the unavailable nodes and says what follows, or false if all nodes are available. */

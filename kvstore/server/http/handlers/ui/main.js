@@ -1,6 +1,7 @@
 // The console's entry point. It signs the user in and shows the page that the URL fragment names.
 
 import { cancelReads, get, token } from "./api.js";
+import { lostQuorumCard } from "./availability.js";
 import { forgetNode, readStatus } from "./cluster.js";
 import { deleteFolderPage } from "./delete-folder.js";
 import { closeDialogs } from "./dialog.js";
@@ -139,9 +140,8 @@ async function start() {
   } catch (problem) {
     if (problem.status === 401) return;
     const again = h("button", { onclick: start }, "Try again");
-    const accepted = note("Without a quorum, only the root token and tokens with the offline option work.");
-    const hint = problem.status === 503 && token.get() && accepted;
-    show("Not available", card("bad", "Cannot load the cluster's status", p(problem.message), hint, again));
+    const title = problem.fields?.removed ? "This node was removed" : "Cannot load the cluster's status";
+    show("Not available", lostQuorumCard(problem) || card("bad", title, p(problem.message)), again);
   }
 }
 

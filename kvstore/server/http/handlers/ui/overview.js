@@ -1,6 +1,6 @@
 // The overview page. It shows problems that need attention, the recent traffic, and the table of members.
 
-import { availability } from "./availability.js";
+import { availability, lostQuorumCard } from "./availability.js";
 import { changeInProgress } from "./change.js";
 import { trafficCharts } from "./charts.js";
 import { card, cards, heading, link, p } from "./dom.js";
@@ -38,8 +38,12 @@ export function overviewPage(_, caller) {
 const concernsReplica = (listed) => listed.some((problem) => problem.affects_replica);
 
 async function problems(caller) {
-  const [listed, { text }] = await Promise.all([fetchProblems(), availability()]);
-  return problemCards(listed, caller, concernsReplica(listed) && text);
+  try {
+    const [listed, { text }] = await Promise.all([fetchProblems(), availability()]);
+    return problemCards(listed, caller, concernsReplica(listed) && text);
+  } catch (problem) {
+    return lostQuorumCard(problem) || Promise.reject(problem);
+  }
 }
 
 /** Say how many nodes may fail, unless the card of a problem says it. */
