@@ -59,7 +59,8 @@ def health_command(options: CliOptions, cluster: bool, without: Sequence[str], w
 
     With --cluster, the exit code is 0 if the cluster serves all keys, and 5 if it does not or no node responds. Add
     --without or --without-zone to ask whether members may stop. A member that is sick, recovering, starting or stopping
-    then counts as missing too. One endpoint that reaches most members is enough.
+    then counts as missing too. These two options need a token if the cluster has tokens. One endpoint that reaches most
+    members is enough.
 
     If a local node's settings are in the environment or in the KVSTORE_CONFIG file, as in the node's container, the
     check uses that node's certificate and root token.
@@ -167,7 +168,8 @@ def _fetch(endpoint: str, path: str, timeout_s: float, options: CliOptions) -> t
         if may_be_local_node and local_node.setting("http").rpartition(":")[2] in {"", str(address.port)}:
             if not (tls and credentials.ca):
                 tls = local_node.tls() or tls
-            if not headers and local_node.setting("health_access").lower() == "closed":
+            needs_token = path.startswith(CLUSTER_HEALTH) or local_node.setting("health_access").lower() == "closed"
+            if needs_token and not headers:
                 headers = local_node.headers()
     except ValueError as error:
         raise click.UsageError(f"Cannot use the local node's certificate or token files: {error}") from None

@@ -94,8 +94,10 @@ def test_cut_off_node_does_not_speak_for_the_cluster(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("access", "message"), [("open", "Strong writes fail"), ("closed", "cannot verify tokens")])
-def test_check_fails_with_a_reason_if_tokens_cannot_be_verified(tmp_path: Path, access: str, message: str) -> None:
+@pytest.mark.parametrize(("access", "code_without_token"), [("open", 5), ("closed", 7)])
+def test_check_fails_with_a_reason_if_tokens_cannot_be_verified(
+    tmp_path: Path, access: str, code_without_token: int
+) -> None:
     (tmp_path / "root").write_text(ROOT_TOKEN)
     flags = ["--root-token-file", str(tmp_path / "root"), "--health-access", access]
     cluster = ClusterHarness(tmp_path, flags=flags[:2], node_flags={"n1": flags[2:]})
@@ -107,9 +109,13 @@ def test_check_fails_with_a_reason_if_tokens_cannot_be_verified(tmp_path: Path, 
         token = root("token", "create", "app", "--allow=read:app/", "-o", "json").json()["token"]
         wait_until(lambda: check(cluster, at="n1", token=token).code == 0, "the check to pass")
         assert check(cluster, at="n1").code == (0 if access == "open" else 7)
+        assert check(cluster, "--without", "n2", at="n1").code == 7
         cluster.kill("n2", "n3")
-        wait_until(lambda: message in check(cluster, at="n1", token=token).err, "the check to give the reason")
+        wait_until(
+            lambda: "cannot verify tokens" in check(cluster, at="n1", token=token).err, "the check to give the reason"
+        )
         assert check(cluster, at="n1", token=token).code == 5
+        assert check(cluster, at="n1").code == code_without_token
 
 
 @pytest.mark.extended

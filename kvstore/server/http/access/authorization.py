@@ -81,13 +81,15 @@ class Scope(Enum):
     """The route needs a valid access token, but no particular permission."""
     HEALTH = auto()
     """The route needs any valid access token, or no token at all if `--health-access` is `open`."""
+    CLUSTER_HEALTH = auto()
+    """As HEALTH, but a request that has a token or a query needs a valid token, because its response tells more."""
     METRICS = auto()
     """The route needs any valid access token, or no token at all if `--metrics-access` is `open`."""
     ANYBODY = auto()
     """The route can be used without an access token."""
 
 
-_SCOPES_WITHOUT_PERMISSIONS = (Scope.EACH, Scope.NOTHING, Scope.HEALTH, Scope.METRICS)
+_SCOPES_WITHOUT_PERMISSIONS = (Scope.EACH, Scope.NOTHING, Scope.HEALTH, Scope.CLUSTER_HEALTH, Scope.METRICS)
 
 
 class Requirement(NamedTuple):
@@ -193,6 +195,8 @@ class AccessControl:
         Raises KvstoreError if the request is rejected, or TokenRefreshNeeded if the check must be repeated later.
         """
         scope, permissions, _ = route.requires
+        if scope is Scope.CLUSTER_HEALTH and not (context.query or hdrs.AUTHORIZATION in context.request.headers):
+            scope = Scope.HEALTH
         if scope in self._open_scopes:
             return
         context.caller = self.authenticate(context, route)
@@ -356,6 +360,7 @@ class AccessControl:
                 "quorum-unavailable",
                 "This node was removed: it is no longer a member of its cluster, so it cannot verify the token. "
                 "Nothing was done. Use the address of a current member.",
+                removed=True,
             )
         if context.request.raw_path.startswith(CLUSTER):  # Applications must not be steered to the root token.
             advice = f"To inspect or recover the cluster, use the root token. {advice}"

@@ -17,7 +17,7 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.route_table import RouteTable
 from kvstore.server.http.responses.response import REPLAYED, Response
 
-_UNAUDITED_SCOPES = (Scope.HEALTH, Scope.METRICS, Scope.ANYBODY)
+_UNAUDITED_SCOPES = (Scope.HEALTH, Scope.CLUSTER_HEALTH, Scope.METRICS, Scope.ANYBODY)
 
 
 def audit_lines(context: RequestContext, routes: RouteTable, response: Response | None) -> list[dict[str, object]]:

@@ -16,23 +16,34 @@ from kvstore.server.http.responses.response import Response, json_response
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.problems.availability import Availability, judge
 from kvstore.server.problems.cluster_health import ClusterHealth, describe_health
-from kvstore.server.problems.collector import ClusterFacts
 
 
 async def check(context: RequestContext) -> Response:
     service, view = context.service, context.service.view
+    if service.access is not None and context.caller.name is None:
+        return _check_without_token(view, service.access.keyring.is_fresh(service.wall_ms()))
     if service.problems.is_full:  # The collector would return an earlier result, from before a member stopped.
         detail = "Node overloaded: too many health checks are waiting. Try again."
         raise Problem("overloaded", detail, headers="Retry-After: 1\r\n", retry_after_s=1.0)
     context.exclude_from_latency()  # Waiting for a hung member does not show that this node is overloaded.
     facts = await service.problems.collect()
     stopped = () if view.is_outside_cluster else _members_to_stop(view.topology, context.params)
-    health = cluster_health(view, judge(view, facts), facts, stopped)
+    health = cluster_health(view, judge(view, facts), facts.are_tokens_current, stopped)
     return json_response(asdict(health), 200 if health.serves_all_keys else 503)
 
 
+def _check_without_token(view: ClusterView, are_tokens_current: bool) -> Response:
+    """Respond with only the verdict, which the heartbeats give. Such a caller causes no work on other members."""
+    health = cluster_health(view, judge(view), are_tokens_current)
+    summary = "The cluster serves all keys."
+    if not health.serves_all_keys:
+        summary = "Strong writes through this node fail for some or all keys. Send a token to get the reason."
+    fields = {"serves_all_keys": health.serves_all_keys, "summary": summary, "is_conclusive": health.is_conclusive}
+    return json_response(fields, 200 if health.serves_all_keys else 503)
+
+
 def cluster_health(
-    view: ClusterView, availability: Availability, facts: ClusterFacts, stopped: Collection[str] = ()
+    view: ClusterView, availability: Availability, are_tokens_current: bool, stopped: Collection[str] = ()
 ) -> ClusterHealth:
     if view.is_outside_cluster:
         summary = f"{view.node_name} is not a serving member of a cluster, so it cannot say whether keys are served."
@@ -40,7 +51,7 @@ def cluster_health(
     obstacle = ""
     if view.restore_status.is_unfinished:
         obstacle = "The cluster serves no keys, because a restore is unfinished."
-    elif not facts.are_tokens_current:
+    elif not are_tokens_current:
         obstacle = f"Requests to {view.node_name} fail: {TOKENS_UNCONFIRMED}."
     return describe_health(availability, stopped, obstacle)
 

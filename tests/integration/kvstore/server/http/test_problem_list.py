@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.cluster.model.policies import POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
 from kvstore.server.member.cluster_operations import ClusterOperations
-from kvstore.server.problems.collector import WAITERS_MAX
+from kvstore.server.problems.collector import INTERVAL_S, WAITERS_MAX
 from kvstore.storage.sqlite.open_files import read_failure
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
 from tests.integration.kvstore.server.http.test_token_renewal import call, create, go_to_day, node
@@ -45,6 +45,33 @@ async def test_health_check_is_refused_rather_than_answered_from_an_earlier_coll
         release.set()
         assert first.result().json["code"] == "overloaded"
         assert {response.status for response in await asyncio.gather(*others)} == {200}
+
+
+async def test_health_check_without_a_token_gives_only_the_verdict_and_asks_no_member(node: HttpNode) -> None:
+    token = await create(node, "shop")
+    name = (await call(node, token, "GET", "/v1/cluster/health")).json["node"]
+    with patch.object(ClusterOperations, "member_reports") as ask_members:
+        response = await node.request("GET", "/v1/cluster/health")
+        assert response.json == {
+            "serves_all_keys": True,
+            "summary": "The cluster serves all keys.",
+            "is_conclusive": True,
+        }
+        for query in (f"without={name}", "without=unknown", "without-zone=unknown"):
+            assert (await node.request("GET", f"/v1/cluster/health?{query}")).status == 401
+        assert (await call(node, "wrong", "GET", "/v1/cluster/health")).status == 401
+    ask_members.assert_not_called()
+
+
+async def test_concurrent_health_checks_share_their_requests_to_the_members(node: HttpNode) -> None:
+    loop, read_reports = asyncio.get_running_loop(), ClusterOperations.member_reports
+    with patch.object(ClusterOperations, "member_reports", autospec=True, side_effect=read_reports) as ask_members:
+        began_s = loop.time()
+        checks = await asyncio.gather(
+            *(call(node, ROOT_TOKEN, "GET", "/v1/cluster/health") for _ in range(WAITERS_MAX))
+        )
+    assert {response.status for response in checks} == {200}
+    assert 1 <= ask_members.call_count <= 2 + (loop.time() - began_s) / INTERVAL_S
 
 
 async def test_old_secret_is_listed_only_while_that_secret_is_in_use(node: HttpNode) -> None:
