@@ -23,6 +23,7 @@ class Site:
         self._replica.versions = majority.versions
         self._replica.written_at = {}
         self._written: dict[str, Any] = {}
+        self._overwritten: dict[str, list[Any]] = {}
         self.outbox: list[WaitingChange] = []
 
     @property
@@ -54,6 +55,8 @@ class Site:
         (result,) = self.replica.transact([operation], level)
         if operation.kind == "delete":
             self.outbox = [each for each in self.outbox if each.operation.key != operation.key]
+        if (earlier := self._written.get(operation.key)) is not None and earlier.value is not None:
+            self._overwritten.setdefault(operation.key, []).append(earlier)
         self._written[operation.key] = self._replica.state.values.get(operation.key)
         return result
 
@@ -81,6 +84,9 @@ class Site:
                 is_touched = (
                     key in majority.state.values and majority.state.values[key].commit.time > change.commit.time
                 )
+                # A watch may report an overwritten value too, if that reaches a majority first.
+                events = [Event("put", each, majority.now) for each in self._overwritten.get(key, ())]
+                majority.events[key] = [*majority.events.get(key, ()), *events]
                 version = majority.new_version(key) if is_touched else change.version
                 majority.commit(
                     {key: replace(change, version=version, commit=Commit(len(majority.states), majority.now))}
