@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import cache
 
 from tests.specification.machine import Machine
+from tests.specification.rules.availability import AvailabilityRules
 from tests.specification.rules.backups import BackupRules
 from tests.specification.rules.clocks import ClockRules
 from tests.specification.rules.commands import CommandRules
@@ -57,6 +58,7 @@ AREAS = {
     "clocks": (ClockRules,),
     "quorums": (QuorumRules,),
     "staleness": (StalenessRules, RestartRules),
+    "availability": (AvailabilityRules,),
     "everything": (
         *(RollbackRules, RetryRules, SessionRangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
         *(TransferRules, BackupRules, RestartRules),

@@ -85,6 +85,7 @@ ONLY_ON_NODES = {
     "whoami_command",
 }
 ONLY_ON_CLUSTERS = {
+    "ask_before_stopping_nodes",
     "read_within_the_bound_without_a_quorum",
     "change_policy_without_a_member",
     "try_every_quorum",

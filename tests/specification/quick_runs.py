@@ -25,6 +25,7 @@ EXAMPLES = {
         "mirrors": 1,
         "policy-changes": 1,
         "consistency-policies": 3,
+        "availability": 1,
         "clocks": 1,
         "staleness": 2,
         "quorums": QUORUM_EXAMPLES,
@@ -38,13 +39,13 @@ EXAMPLES = {
 QUICK_AREAS = {
     "file": tuple(EXAMPLES["file"]),
     "node": ("keys", "history", "locks", "http", "tokens", "quotas", "cache-outages", "mirrors", "policy-changes"),
-    "cluster": ("outages", "quorums", "staleness"),
+    "cluster": ("outages", "quorums", "staleness", "availability"),
     "etcd": ("keys",),
     "namespaced-file": ("keys", "locks"),
 }
 """`make test` runs the first example of each of these areas."""
 
-WITHOUT_NAMESPACES = ("adapters", "backups", "cache-outages", "commands", "copies", "http", "quorums")
+WITHOUT_NAMESPACES = ("adapters", "availability", "backups", "cache-outages", "commands", "copies", "http", "quorums")
 """These areas reach a store through its address, which cannot name a namespace."""
 ALL_EXAMPLES = EXAMPLES | {
     f"namespaced-{store}": {area: count for area, count in areas.items() if area not in WITHOUT_NAMESPACES}
