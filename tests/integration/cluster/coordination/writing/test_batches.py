@@ -47,6 +47,7 @@ from kvstore.server.http.handlers.multi_key.batch_parsing import parse_batch
 from kvstore.server.http.handlers.multi_key.batch_run import BatchRun
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline.service import HttpService
+from kvstore.server.stats.key_sample import KeySample
 from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, BatchOutcomes, Cluster, Delivery, form_cluster
 from tests.support.message_recorder import RecordedRequests, record_requests
 from tests.support.tiers import quick_first
@@ -388,6 +389,7 @@ async def test_http_batch_continues_while_some_puts_hang() -> None:
         view=SimpleNamespace(node_name="n0", topology=cluster.topology, describe_unhealthy=lambda: None),
         overload=NO_OVERLOAD,
         access=None,
+        key_sample=KeySample(),
     )
     run = BatchRun(cast(HttpService, service), QueryParams(Level.STRONG, 2, 2, 0.5), "id", AUTH_DISABLED, {})
     results = await run.results(parse_batch(json.dumps(body).encode()))
@@ -412,6 +414,7 @@ async def test_http_batch_applies_the_operations_of_a_key_in_order(seed: int, mo
         ),
         overload=NO_OVERLOAD,
         access=None,
+        key_sample=KeySample(),
     )
     for number in range(4):
         operations: list[dict[str, object]] = []
