@@ -1,4 +1,4 @@
-"""Follows docs/guides/copy-a-data-directory.md, and checks that a node never changes a directory that it refuses."""
+"""Copies data directories as docs/guides/backup.md says, and checks that a node never changes one that it refuses."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.http_client import Client
 from tests.support.repository import ROOT
 from tests.support.requirements import cannot_run, require_program
 
-GUIDE = ROOT / "docs/guides/copy-a-data-directory.md"
+GUIDE = ROOT / "docs/guides/backup.md"
 KEYS = [f"key/{number}" for number in range(40)]
 
 
