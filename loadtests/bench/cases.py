@@ -49,6 +49,7 @@ def _overload(case: BenchCase) -> tuple[BenchCase, BenchCase]:
 
 CASES = (
     BenchCase("levels", "strong put", "put"),
+    BenchCase("levels", "strong put, safe to retry", "retry-safe put"),
     BenchCase("levels", "strong get", "get"),
     BenchCase("levels", "weak put", "put", "weak", is_compared=False),
     BenchCase("levels", "weak get", "get", "weak"),

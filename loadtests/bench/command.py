@@ -249,7 +249,7 @@ def main(
 ) -> None:
     """Benchmark kvstore against etcd, or against a bare HTTP route that stores nothing, and print a table.
 
-    If no group is named, all groups run except `security`, which compares clusters that use tokens or TLS with a
+    If no group is named, all groups run except `security`, which compares clusters with tokens, and with TLS too, to a
     cluster that uses neither.
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # This lets the clusters be stopped.

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from random import Random
 from typing import Any
+from uuid import uuid7
 
 from loadtests.bench.load_generator import HEADERS_END, Script
 
@@ -75,6 +76,15 @@ def put(workload: BenchWorkload, number: int) -> Script:
     value = b"x" * workload.value_bytes
     while True:
         yield request("PUT", _kv_path(workload, workload.key(rng.randrange(workload.keys))), value, workload.headers)
+
+
+def retry_safe_put(workload: BenchWorkload, number: int) -> Script:
+    """Yield puts of random keys that are safe to retry, because each has a version 7 UUID as its request id."""
+    rng = Random(number)
+    value = b"x" * workload.value_bytes
+    while True:
+        path = _kv_path(workload, workload.key(rng.randrange(workload.keys)))
+        yield request("PUT", f"{path}&idempotency=logged", value, f"Idempotency-Key: {uuid7()}\r\n{workload.headers}")
 
 
 def mixed(workload: BenchWorkload, number: int) -> Script:
@@ -159,9 +169,10 @@ ScriptFactory = Callable[[BenchWorkload, int], Script]
 """A function that returns the script for a workload and a client number."""
 KVSTORE: dict[str, ScriptFactory] = {
     "get": get, "put": put, "mixed": mixed, "compare-and-set": compare_and_set, "batch": batch, "lock": lock,
+    "retry-safe put": retry_safe_put,
 }  # fmt: skip
 ETCD: dict[str, ScriptFactory] = {
-    "get": etcd_get, "put": etcd_put, "batch": etcd_batch, "lock": etcd_lock,
+    "get": etcd_get, "put": etcd_put, "batch": etcd_batch, "lock": etcd_lock, "retry-safe put": etcd_put,
 }  # fmt: skip
 
 

@@ -16,7 +16,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.request import Request, urlopen
@@ -37,16 +36,18 @@ from loadtests.bench.systems import server_cpu_affinity
 
 GROUP = "security"
 OPEN = "open"
+WITH_TOKENS = "tokens"
+WITH_TLS = "TLS and tokens"
 CLIENTS = 96
 WORKLOAD = BenchWorkload(keys=3_000, value_bytes=255, prefix="bench/")
-ORDERS = tuple(itertools.permutations((OPEN, "tokens", "TLS")))
+ORDERS = tuple(itertools.permutations((OPEN, WITH_TOKENS, WITH_TLS)))
 """All orders of the three clusters, so that no cluster always runs first or always follows the same cluster."""
 GENERATIONS_A_ROUND = 3
 
 
 @dataclass(frozen=True)
 class SecurityCost:
-    """The throughput of one cluster variant (open, tokens or TLS) in one benchmark case."""
+    """The throughput of one cluster variant in one benchmark case."""
 
     per_s: float
     ratio: float
@@ -67,41 +68,41 @@ class _ClusterVariant:
         return run_closed_loop(addresses, clients, seconds, self.tls)
 
 
-def _with_tokens(stack: ExitStack, directory: Path) -> _ClusterVariant:
-    root = directory / "root.token"
-    root.write_text(secrets.token_hex(32))
-    cluster = stack.enter_context(fresh_cluster(settings=lambda name: {"root_token_file": root}))
-    body = json.dumps(
-        {"name": "bench", "allow": [f"read:{WORKLOAD.prefix}", f"write:{WORKLOAD.prefix}"], "expires": "1d"}
-    )
-    headers = {"Content-Type": "application/json", **Credentials(token_file=str(root)).headers()}
-    with urlopen(Request(cluster.urls["n1"] + TOKENS, body.encode(), headers), timeout=10) as response:
-        return _ClusterVariant(
-            cluster, replace(WORKLOAD, headers=f"Authorization: Bearer {json.load(response)['token']}\r\n")
-        )
-
-
 def tls_settings(authority: Authority, node: str) -> dict[str, Path]:
     """Return the settings with which a node uses TLS for its clients and its peers."""
     own = authority.node(node)
     return {"tls_cert": own.cert, "tls_key": own.key, "peer_tls_ca": authority.cert}
 
 
-def _with_tls(stack: ExitStack, directory: Path) -> _ClusterVariant:
-    authority = Authority(directory)
-    cluster = stack.enter_context(fresh_cluster(settings=partial(tls_settings, authority)))
-    return _ClusterVariant(cluster, tls=Credentials(ca=str(authority.cert)).context())
+def _with_tokens(stack: ExitStack, directory: Path, authority: Authority | None = None) -> _ClusterVariant:
+    """Start a cluster with tokens, which also has TLS if an authority is given."""
+    root = directory / "root.token"
+    tls = Credentials(ca=str(authority.cert)).context() if authority else None
+
+    def settings(node: str) -> dict[str, Path]:
+        return {"root_token_file": root} | (tls_settings(authority, node) if authority else {})
+
+    cluster = stack.enter_context(fresh_cluster(settings=settings))
+    body = json.dumps(
+        {"name": "bench", "allow": [f"read:{WORKLOAD.prefix}", f"write:{WORKLOAD.prefix}"], "expires": "1d"}
+    )
+    headers = {"Content-Type": "application/json", **Credentials(token_file=str(root)).headers()}
+    with urlopen(Request(cluster.urls["n1"] + TOKENS, body.encode(), headers), timeout=10, context=tls) as response:
+        token = json.load(response)["token"]
+    return _ClusterVariant(cluster, replace(WORKLOAD, headers=f"Authorization: Bearer {token}\r\n"), tls)
 
 
 def _generation(seconds: float, separate_cores: bool) -> Iterator[tuple[str, str, SecurityCost]]:
     """Measure each case for `seconds` on each of three fresh clusters, and yield (case, variant, cost)."""
     with TemporaryDirectory(prefix="kvstore-bench-") as directory, ExitStack() as stack:
+        Path(directory, "root.token").write_text(secrets.token_hex(32))
         with server_cpu_affinity(separate_cores):
             variants = {OPEN: _ClusterVariant(stack.enter_context(fresh_cluster()))}
-            variants |= {"tokens": _with_tokens(stack, Path(directory)), "TLS": _with_tls(stack, Path(directory))}
+            variants[WITH_TOKENS] = _with_tokens(stack, Path(directory))
+            variants[WITH_TLS] = _with_tokens(stack, Path(directory), Authority(Path(directory)))
         for variant in variants.values():
             variant.run(scripts.fill(variant.workload, False, 4), None)
-        for script in (scripts.put, scripts.get):
+        for script in (scripts.put, scripts.retry_safe_put, scripts.get):
             rounds: dict[str, list[LoadStats]] = defaultdict(list)
             for name in itertools.chain(*ORDERS):
                 clients = [script(variants[name].workload, number) for number in range(CLIENTS)]
@@ -112,7 +113,7 @@ def _generation(seconds: float, separate_cores: bool) -> Iterator[tuple[str, str
                 ]
                 per_s = statistics.median(stats.goodput for stats in results)
                 cost = SecurityCost(per_s, statistics.median(ratios), sum(stats.failed for stats in results))
-                yield f"{GROUP}: strong {script.__name__}", name, cost
+                yield f"{GROUP}: strong {script.__name__.replace('retry_safe_', 'retry-safe ')}", name, cost
 
 
 def measure(
