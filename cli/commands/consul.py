@@ -127,7 +127,7 @@ def consul_command(
       kvstore consul --endpoints file:app.db  # without a cluster
 
     Callers act with the gateway's access token, which needs `read` and `write` for their keys and for --state-prefix.
-    The gateway has no service discovery, health checks or ACLs. See docs/reference/consul.md for all differences.
+    The gateway has no service discovery, health checks or ACLs. See docs/guides/consul.md for all differences.
     """
     if not listen.is_loopback and caller_token is None:
         raise click.UsageError(

@@ -1,4 +1,4 @@
-"""Consul's keys, sessions and transactions, with the differences that docs/reference/consul.md lists."""
+"""Consul's keys, sessions and transactions, with the differences that docs/guides/consul.md lists."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Runs the code blocks of the Patroni, OpenTofu and Vault guides, with other ports. Run it with `make compat`.
+"""Runs the code blocks of the three examples in docs/guides/consul.md, with other ports. Run it with `make compat`.
 
-The section "Install" is left out, because `make compat` has installed the programs.
+The commands that install Patroni are left out, because `make compat` has installed the programs.
 """
 
 from __future__ import annotations
@@ -20,15 +20,18 @@ from tests.support.ports import PortBlock
 from tests.support.repository import ROOT
 
 PORT_OFFSETS = {"700": 0, "710": 10, "801": 20, "544": 30, "850": 40, "820": 50, "821": 60}
-"""The guides' ports without their last digit, which is often `$n`, and where they go in a block of free ports."""
+"""The guide's ports without their last digit, which is often `$n`, and where they go in a block of free ports."""
 
 
 class Reader:
-    """Follows a guide section by section in one shell."""
+    """Follows the shared setup and one example of the guide, section by section in one shell."""
 
-    def __init__(self, shell: Shell, guide: str) -> None:
+    def __init__(self, shell: Shell, example: str) -> None:
         self.shell = shell
-        sections = re.split(r"^##+ ", (ROOT / "docs/guides" / guide).read_text("utf-8"), flags=re.MULTILINE)
+        chapters = (ROOT / "docs/guides/consul.md").read_text("utf-8").split("\n## ")
+        headings = ("Set up the examples", example, "In production")
+        chosen = [chapter for chapter in chapters if chapter.partition("\n")[0] in headings]
+        sections = [section for chapter in chosen for section in chapter.split("\n### ")]
         self.unread = {
             section.partition("\n")[0]: re.findall(r"^```\w*\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
             for section in sections
@@ -60,64 +63,56 @@ def _unit_command(unit: str) -> str:
 
 
 @contextmanager
-def reading(guide: str, environment: Mapping[str, str], ports: PortBlock) -> Iterator[Reader]:
-    """Open a shell in the home directory of `environment`, and check at the end that every section was followed."""
+def reading(example: str, environment: Mapping[str, str], ports: PortBlock) -> Iterator[Reader]:
+    """Run the setup in the home directory of `environment`, and afterwards the systemd unit and the cleanup.
+
+    Fails if a section of the example was not followed.
+    """
     replacements = {
         f"127.0.0.1:{start}": f"127.0.0.1:{(ports.base + offset) // 10}" for start, offset in PORT_OFFSETS.items()
     }
     home = Path(environment["HOME"])
     with closing(Shell(replacements, environment, home)) as shell:
-        reader = Reader(shell, guide)
+        reader = Reader(shell, example)
         try:
+            reader.follow("Set up the examples")
             yield reader
+            reader.check_unit()
+            reader.follow("Clean up")
         finally:
             for log in home.glob("*-demo/*.log"):
                 print(f"--- {log.name} ---\n{log.read_text(errors='replace')[-3000:]}")
-        assert [*reader.unread] == ["Install"]
+        assert not reader.unread
         assert shell("jobs -pr") == ""
 
 
 def test_patroni_guide(home: PostgresHome, ports: PortBlock) -> None:
-    with reading("patroni.md", home.environment, ports) as reader:
-        reader.follow("Start kvstore")
-        reader.follow("Start the gateway")
+    with reading("Patroni", home.environment, ports) as reader:
+        del reader.unread["Patroni"]  # This section only installs Patroni.
         reader.shell("umask 022")  # If root follows the guide, another user must read the files that it writes.
         home.hand_over()
 
         assert re.search(r"pg1 .* Leader .*\n.* pg2 .* Sync Standby", reader.follow("Start PostgreSQL"))
         assert re.search(r"pg1 .* Sync Standby .*\n.* pg2 .* Leader", reader.follow("Switch over"))
-        output = reader.follow("Fail over")
+        output = reader.follow("Fail over PostgreSQL")
         assert "still here" in output
         assert re.search(r"pg1 .* Leader .*\n.* pg2 .* Sync Standby", output)
-
-        reader.check_unit()
-        reader.follow("Stop")
         assert not [*home.directory.rglob("postmaster.pid")]
 
 
 def test_opentofu_guide(tofu_program: str, ports: PortBlock, tmp_path: Path) -> None:
     path = os.pathsep.join([str(Path(sys.executable).parent), str(Path(tofu_program).parent), os.environ["PATH"]])
-    with reading("opentofu.md", program_environment(tmp_path, PATH=path), ports) as reader:
-        reader.follow("Start kvstore")
-        reader.follow("Start the gateway")
-
+    with reading("OpenTofu", program_environment(tmp_path, PATH=path), ports) as reader:
         assert reader.follow("Store the state").endswith('"hello"')
         assert LOCKED in reader.follow("Lock the state")
         assert "No changes" in reader.follow("Recover from a crashed run")
         assert "tofu/demo-env:staging" in reader.follow("Use workspaces")
 
-        reader.check_unit()
-        reader.follow("Stop")
-
 
 def test_vault_guide(vault_program: str, ports: PortBlock, tmp_path: Path) -> None:
     path = os.pathsep.join([str(Path(sys.executable).parent), str(Path(vault_program).parent), os.environ["PATH"]])
-    with reading("vault.md", program_environment(tmp_path, PATH=path), ports) as reader:
-        reader.follow("Start kvstore")
-        reader.follow("Start the gateways")
+    with reading("Vault", program_environment(tmp_path, PATH=path), ports) as reader:
         reader.follow("Start Vault")
 
         assert "/database" in reader.follow("Store a secret")
-        assert reader.follow("Fail over").endswith("swordfish")
-
-        reader.follow("Stop")
+        assert reader.follow("Fail over Vault").endswith("swordfish")
