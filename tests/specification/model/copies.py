@@ -1,4 +1,4 @@
-"""What `kvstore copy` does to its target, as docs/guides/copy.md and docs/advanced/copy-rules.md describe it."""
+"""What `kvstore copy` does to its target, as docs/guides/copy.md describes it."""
 
 from __future__ import annotations
 
