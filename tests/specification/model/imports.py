@@ -1,4 +1,4 @@
-"""What `kvstore import` reads from a file or a directory, as docs/advanced/import-formats.md describes it."""
+"""What `kvstore import` reads from a file or a directory, as docs/guides/import-export.md#formats describes it."""
 
 from __future__ import annotations
 
