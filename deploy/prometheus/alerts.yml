@@ -278,7 +278,7 @@ groups:
         annotations:
           summary: "Certificate expiring: a TLS certificate of {{ $labels.instance }} expires within 30 days"
           description: After the certificate expires, clients or peers will refuse to connect.
-          action: Replace the certificate files as described in docs/guides/encryption.md#renew-certificates. No restart is needed.
+          action: Replace the certificate files as described in docs/guides/security.md#renew-certificates. No restart is needed.
 
       - alert: KvstoreQuotaFills
         expr: max by (job, prefix, unit) (kvstore_quota_usage / kvstore_quota_limit) >= 0.8

@@ -136,7 +136,7 @@ def _check_exposure(values: Mapping[str, Any]) -> list[str]:
         problems.append(
             f"Unencrypted peer traffic: the peer address {exposed[0]} is reachable from other machines, so values "
             "would cross the network in plain text. Set --peer-tls-ca (for a running cluster, see "
-            "docs/guides/encryption.md), or pass --allow-insecure if the network is trusted"
+            "docs/guides/security.md#turn-on-tls), or pass --allow-insecure if the network is trusted"
         )
     if must_be_secure and http and not http.is_loopback and (weaknesses := _http_weaknesses(values)):
         problems.append(

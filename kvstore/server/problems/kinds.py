@@ -205,7 +205,7 @@ class Kind(Enum):
         manual="docs/guides/run-a-cluster.md#add-or-change-the-cluster-secret",
     )
     CERTIFICATE_EXPIRING = _Traits(
-        WARNING, "Certificate expiring", "Follow docs/guides/encryption.md#renew-certificates."
+        WARNING, "Certificate expiring", "Follow docs/guides/security.md#renew-certificates."
     )
     AUDIT_LOG_FAILS = _Traits(
         WARNING, "Audit log entries lost", "Check the disk and the permissions of the --audit-log path."
