@@ -1,5 +1,5 @@
 # A three-node cluster for trying out kvstore. After `docker compose up --build`, the nodes listen on
-# http://127.0.0.1:7001, :7002 and :7003. See docs/guides/containers.md.
+# http://127.0.0.1:7001, :7002 and :7003. See docs/guides/production.md#a-local-cluster-in-containers.
 #
 #     --profile grow             adds n4 and n5 on :7004 and :7005, ready to join (docs/guides/change-a-cluster.md)
 #     --profile loadtest         adds a Locust master on http://127.0.0.1:8089, and two workers
@@ -65,7 +65,7 @@ x-settings: &settings
   KVSTORE_MEMBERS: n1=n1:7101,n2=n2:7101,n3=n3:7101
   KVSTORE_CLUSTER_SECRET_FILE: /secret/cluster
   # This trial setup has no TLS or tokens. Only this machine and containers on this network can reach the nodes. For a
-  # setup with both, see docs/guides/containers.md#a-production-setup.
+  # setup with both, see docs/guides/production.md#run-with-docker-compose.
   KVSTORE_ALLOW_INSECURE: "true"
   KVSTORE_LOG_FORMAT: json
   # Request bodies and the 128 MiB cache are a node's largest uses of memory. Together they stay well below mem_limit.

@@ -1,4 +1,4 @@
-# Three nodes with TLS and tokens, Prometheus, and a daily backup. See docs/guides/containers.md#a-production-setup.
+# Three nodes with TLS and tokens, Prometheus, and a daily backup. See docs/guides/production.md#run-with-docker-compose.
 # KEYS is the directory with the certificates and tokens. LISTEN is the address on which the nodes are published.
 
 x-confined: &confined

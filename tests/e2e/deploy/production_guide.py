@@ -1,4 +1,4 @@
-"""The code blocks of docs/guides/production.md and of its variant for Compose, and a shell that runs them."""
+"""The code blocks of docs/guides/production.md, and a shell that runs them."""
 
 from __future__ import annotations
 
@@ -19,11 +19,10 @@ APPLICATION = "A token for each application"
 RESTORE = "Restore a backup"
 RENEWALS = ("Renew the certificates", "Renew the tokens")
 ON_MACHINES = ("Three machines", "Install", "Start", APPLICATION, "Monitoring", "Backups", *RENEWALS)
-COMPOSE = "A production setup"
+COMPOSE = "Run with Docker Compose"
 BLOCKS = {
     section.partition("\n")[0]: re.findall(r"^```\w*\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
-    for page in ("production.md", "containers.md")
-    for section in re.split(r"^##+ ", (ROOT / "docs/guides" / page).read_text("utf-8"), flags=re.MULTILINE)
+    for section in re.split(r"^##+ ", (ROOT / "docs/guides/production.md").read_text("utf-8"), flags=re.MULTILINE)
     if "```sh" in section
 }
 """The code blocks of each section that has a shell script, by its heading."""

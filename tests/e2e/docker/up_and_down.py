@@ -173,7 +173,7 @@ def test_load_test_runs_on_two_workers_without_failures(compose: Compose) -> Non
 
 def test_down_of_the_guide_removes_all_profiles_so_that_the_load_test_starts_again(compose: Compose) -> None:
     """A container that is left behind refers to the deleted network, and cannot start."""
-    guide = (ROOT / "docs/guides/containers.md").read_text("utf-8")
+    guide = (ROOT / "docs/guides/production.md").read_text("utf-8")
     (down,) = re.findall(r"^\$ docker compose (.*\bdown\b.*)", guide, re.MULTILINE)
     compose("up", "-d", profiles=["loadtest"])
     compose("stop", "locust-worker", "locust-master")  # A finished load test leaves stopped containers.
