@@ -18,7 +18,10 @@ TABLE_ROWS_MAX = 20
 
 
 def build_report(diagnosis: Diagnosis, others: OtherReplicas, advice: Advice) -> dict[str, Any]:
-    """Return the complete report as a JSON object. Its fields are public, and are described in docs/guides/troubleshooting.md#check-a-data-directory."""
+    """Return the complete report as a JSON object.
+
+    Its fields are public, and are described in docs/guides/troubleshooting.md#check-a-data-directory.
+    """
     shared_partitions = diagnosis.shared_partitions() if diagnosis.findings else {}
     shared = {member.name: count for member, count in shared_partitions.items()}
     return {

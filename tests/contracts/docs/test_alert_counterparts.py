@@ -57,5 +57,5 @@ def test_server_uses_every_kind_of_problem() -> None:
 
 
 def test_manual_names_every_kind_and_every_alert_without_a_counterpart() -> None:
-    page = (ROOT / "docs/guides/monitoring.md#check-health").read_text("utf-8")
+    page = (ROOT / "docs/guides/monitoring.md").read_text("utf-8")
     assert [name for name in (*(kind.label for kind in Kind), *REASONS) if f"`{name}`" not in page] == []

@@ -1,4 +1,7 @@
 // The console's entry point. It signs the user in and shows the page that the URL fragment names.
+//
+// The console has no build step, and uses only the public HTTP API. The pictures in docs/images are full-page
+// screenshots of a local cluster with sample data, in Chromium with a viewport 1,000 pixels wide.
 
 import { cancelReads, get, token } from "./api.js";
 import { lostQuorumCard } from "./availability.js";
