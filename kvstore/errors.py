@@ -135,7 +135,7 @@ class BadFence(BadRequest):
 
 
 class Unsupported(BadRequest):
-    """The store lacks the feature. The cases are listed in docs/guides/etcd.md and docs/guides/upgrade.md."""
+    """The store lacks the feature. The cases are listed in docs/guides/backends.md and docs/guides/upgrade.md."""
 
     code = "unsupported"
 

@@ -36,7 +36,7 @@ def connect(
     Args:
         endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each address has the form
             `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Use `file:PATH` for a local file, and
-            `etcd://HOST,HOST` for etcd (see docs/guides/etcd.md). The default is the environment variable
+            `etcd://HOST,HOST` for etcd (see docs/guides/backends.md). The default is the environment variable
             `KVSTORE_ENDPOINTS` or, if that is unset or empty, the nodes of `kvstore dev`, at 127.0.0.1 on ports 7001 to
             7003.
         timeout: The default time limit of each call, including retries: seconds, a `timedelta` or text such as "5s".
@@ -91,7 +91,7 @@ def connect_async(
     Args:
         endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each address has the form
             `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Use `file:PATH` for a local file, and
-            `etcd://HOST,HOST` for etcd (see docs/guides/etcd.md). The default is the environment variable
+            `etcd://HOST,HOST` for etcd (see docs/guides/backends.md). The default is the environment variable
             `KVSTORE_ENDPOINTS` or, if that is unset or empty, the nodes of `kvstore dev`, at 127.0.0.1 on ports 7001 to
             7003.
         timeout: The default time limit of each call, including retries: seconds, a `timedelta` or text such as "5s".

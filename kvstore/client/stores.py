@@ -2,7 +2,7 @@
 
 - `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`: the nodes of a kvstore cluster
 - `file:PATH`: a local file
-- `etcd://HOST`, `etcds://HOST` or another scheme: an engine (see docs/guides/etcd.md)
+- `etcd://HOST`, `etcds://HOST` or another scheme: an engine (see docs/guides/backends.md)
 
 Each backend is imported only when it is needed, so that a program does not load both SQLite and the HTTP client.
 """

@@ -31,7 +31,7 @@ def to_base64(text: str) -> str:
 
 
 def tenant_permissions(user: str, prefix: str) -> dict[str, str]:
-    """Return the permissions that the etcd guide gives to an application."""
+    """Return the permissions that docs/guides/backends.md gives to an application."""
     records = [f"{kind}/{prefix}" for kind in ("note", "fences", "lock", "held", "vote")]
     records += [f"user/{user}/", "deleted", "retired", "format", "copy-marks"]
     writable = [prefix, *(f"__kvstore/{record}" for record in records)]

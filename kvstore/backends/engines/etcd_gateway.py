@@ -64,7 +64,7 @@ _NOT_APPLIED_ERRORS: dict[str, tuple[type[errors.NotApplied], str]] = {
     "permission denied": (
         errors.NotAllowed,
         "Grant the etcd user permission for the application's keys, and for their records under __kvstore/, "
-        "which the etcd guide lists.",
+        "which docs/guides/backends.md lists.",
     ),
     "CommonName of client": (errors.NotAllowed, "Use a client certificate without a common name."),
     "Not Found": _NO_GATEWAY,

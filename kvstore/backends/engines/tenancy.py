@@ -55,7 +55,7 @@ class Tenant:
             raise NotAllowed(
                 f"Permission too wide: the user {self.user} is limited to some keys, but may read the records under "
                 f"{layout.RESERVED.decode()} that name all keys. Nothing was written. Replace that permission, for "
-                'every such user, with those under "Give each application a user" in the etcd guide.'
+                'every such user, with those under "Give each application a user" in docs/guides/backends.md.'
             )
 
 
