@@ -57,7 +57,7 @@ def percentile(values: Sequence[float], percent: int) -> float | None:
 def is_violation(choice: Choice, written: Written, stale: Value | None) -> bool:
     """Return whether a read that missed an acknowledged write has broken the guarantee of its choice.
 
-    `stale` is what the read returned. The exceptions are those of docs/getting-started/quorums.md.
+    `stale` is what the read returned. The exceptions are those of docs/getting-started/consistency.md#r-w-and-n.
     """
     write, read = written.receipt or Receipt(), (stale.receipt if stale else None) or Receipt()
     if write.epoch and read.epoch and write.epoch != read.epoch:  # A removed node may have taken its copy with it.

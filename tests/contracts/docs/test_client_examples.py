@@ -20,7 +20,7 @@ from tests.support.repository import ROOT
 
 PAGE = ROOT / "docs/guides/python-client.md"
 LOCKS_PAGE = PAGE.with_name("locks.md")
-QUORUMS_PAGE = ROOT / "docs/getting-started/quorums.md"
+CONSISTENCY_PAGE = ROOT / "docs/getting-started/consistency.md"
 PAGES = (
     PAGE,
     PAGE.with_name("local-file.md"),
@@ -29,8 +29,8 @@ PAGES = (
     PAGE.with_name("watch.md"),
     PAGE.with_name("configuration.md"),
     PAGE.with_name("history.md"),
-    ROOT / "docs/getting-started/consistency.md",
-    QUORUMS_PAGE,
+    CONSISTENCY_PAGE,
+    PAGE.with_name("weak-data.md"),
     *sorted(ROOT.glob("docs/advanced/*.md")),
 )
 BLOCK = re.compile(r"^## (.*?)$|^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
@@ -65,8 +65,9 @@ def test_python_examples_in_the_guides_run(tmp_path: Path, monkeypatch: pytest.M
 
 @pytest.mark.cluster
 @pytest.mark.extended
-def test_commands_on_the_page_about_quorums_print_what_it_shows(tmp_path: Path) -> None:
-    commands = re.findall(r"^\$ (.*)\n(\w*)", QUORUMS_PAGE.read_text("utf-8"), re.MULTILINE)
+def test_commands_for_quorums_print_what_the_page_shows(tmp_path: Path) -> None:
+    section = CONSISTENCY_PAGE.read_text("utf-8").partition("\n## R, W and N\n")[2].partition("\n## ")[0]
+    commands = re.findall(r"^\$ (.*)\n(\w*)", section, re.MULTILINE)
     with ClusterHarness(tmp_path) as cluster:
         urls = dict(zip(PORTS, cluster.endpoints, strict=True))
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -82,12 +83,12 @@ def test_commands_on_the_page_about_quorums_print_what_it_shows(tmp_path: Path) 
 def test_every_expected_section_has_a_python_example() -> None:
     topics = {heading for path in PAGES for heading, _, _ in python_blocks(path)}
     assert topics == {
-        "", "Read flags from memory", "Invalid values", "Change several keys together",
+        "Read flags from memory", "Invalid values", "Change several keys together",
         "Bound the age", "React to changes", "Mirrors with asyncio",
         "Read and write", "Use asyncio", "Conditional writes", "Work with many keys", "Handle errors",
         "Open a file", "Atomic operations", "Transactions", "Retry a write safely", "Sessions", "Locks",
         "Losing a lock", "Semaphores", "Elections", "Votes", "Watch from Python", "Strong", "Weak", "Eventual",
-        "JSON values", "Register a key", "History from Python", "Bounded staleness",
+        "JSON values", "Register a key", "History from Python", "Bounded staleness", "R, W and N",
         "Namespaces",
         "Start during an outage",
     }  # fmt: skip

@@ -35,4 +35,4 @@ def test_local_file_refuses_an_older_sqlite_and_is_not_created(old_sqlite, tmp_p
 
 def test_installer_and_install_guide_have_the_same_oldest_version():
     assert runpy.run_path(str(ROOT / "deploy/choose_python.py"))["SQLITE_MIN"] == SQLITE_MIN
-    assert "SQLite {}.{} or newer".format(*SQLITE_MIN) in (ROOT / "docs/getting-started/install.md").read_text()
+    assert "SQLite {}.{} or newer".format(*SQLITE_MIN) in (ROOT / "docs/getting-started/start.md").read_text()
