@@ -1,4 +1,4 @@
-"""The history of keys, as docs/advanced/history-rules.md and docs/advanced/rollback-rules.md describe it."""
+"""The history of keys, as docs/guides/history.md and docs/guides/history.md#limits-of-rollbacks describe it."""
 
 from __future__ import annotations
 
