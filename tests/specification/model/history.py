@@ -1,4 +1,4 @@
-"""The history of keys, as docs/guides/history.md and docs/guides/history.md#limits-of-rollbacks describe it."""
+"""The history of keys, as docs/guides/history.md describes it."""
 
 from __future__ import annotations
 
