@@ -1,4 +1,5 @@
-# Three nodes with TLS and tokens, Prometheus, and a daily backup. See docs/guides/production.md#run-with-docker-compose.
+# Three nodes with TLS and tokens, Prometheus, and a daily backup.
+# See docs/guides/production.md#run-with-docker-compose.
 # KEYS is the directory with the certificates and tokens. LISTEN is the address on which the nodes are published.
 
 x-confined: &confined
