@@ -11,6 +11,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 
 .PHONY: run help docs test test-all lint lint-python lint-javascript lint-go docker-test \
   production-test kubernetes-test django-test description reference http-reference python-reference \
+  operator-references \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
   bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits bench-optimisations \
   bench-contention bench-throughput bench-sick bench-floods bench-mirrors overload loadtest convergence soak campaign \
@@ -127,8 +128,12 @@ description: $(VENV)/.develops
 	@$(PIP) install --quiet schemathesis
 	@$(BIN)/python -m pytest -q --timeout=900 tests/e2e/server/openapi_conformance.py
 
-# Regenerates both API references.
-reference: http-reference python-reference
+# Regenerates all generated reference pages.
+reference: http-reference python-reference operator-references
+
+# Regenerates the references for the command line, the node settings and the metrics from their definitions.
+operator-references: $(VENV)/.develops
+	$(BIN)/python docs/generate_operator_references.py
 
 # Regenerates docs/reference/python.md from the docstrings of everything that `import kvstore` offers.
 python-reference: $(VENV)/.develops

@@ -91,12 +91,16 @@ def _gateway_option(flag: str, *names: str, **settings: Any) -> Callable[[Decora
     "--clock-allowance",
     type=DURATION,
     help="Time that is added to the life of a session, to cover clock skew between the nodes. "
-    "A session's lock-delay counts towards it. "
+    "A session's lock-delay counts towards it. Set it to the nodes' --clock-offset-max-s. "
     "[default: 5s, and 0 on a local file]",
 )
 @_gateway_option("--waiters-max", type=click.IntRange(min=1), default=5_000, help="Most open blocking queries.")
 @_gateway_option(
-    "--timeout", type=DURATION, default="5s", help="Time limit of each request to kvstore, including failover."
+    "--timeout",
+    type=DURATION,
+    default="5s",
+    help="Time limit of each request to kvstore, including failover. "
+    "During an outage, callers get status 500 after this time.",
 )
 @file_option
 @connection_options

@@ -17,26 +17,52 @@ TOKEN_ADVICE = "set KVSTORE_TOKEN to a valid token, or pass a token file with --
 
 
 class ExitCode(IntEnum):
-    """The exit codes of the `kvstore` program. Scripts depend on these values."""
+    """The exit codes of the `kvstore` program. Scripts depend on these values.
+
+    The docstrings of the members are the table in docs/reference/cli.md#exit-codes.
+    """
 
     DONE = 0
+    """The command succeeded."""
     UNEXPECTED = 1
+    """An unexpected error occurred, or the result is incomplete. For example, a node could not start or had to exit,
+    an import or export skipped files or invalid records, an import found several values for a key, a rollback
+    could not restore some keys, you declined a confirmation, or `kvstore verify` reached no verdict. Set
+    KVSTORE_DEBUG=1 to see the traceback of an unexpected error.
+    """
     USAGE = 2
+    """The options or settings are invalid, and nothing was done. From `kvstore import`, it can also mean an invalid
+    record, and the records before it have then been written.
+    """
     NOT_FOUND = 3
+    """The key or other object was not found."""
     CONDITION_FAILED = 4
+    """A condition failed: a version did not match, a key already exists, a lock is held or was lost, a membership
+    change was rejected or aborted, the source of a copy was replaced, or its target was promoted.
+    """
     NOT_APPLIED = 5
-    """The request was certainly not applied, for example because too few replicas were reachable or a disk was full."""
+    """Nothing was changed, and it is safe to retry. Too few replicas were reachable, a disk or a quota was full, the
+    node was overloaded, or the command could not wait for its token's rate limit within its timeout. From
+    `kvstore health`, it means that a node is not ready, or with --cluster that some keys have no majority.
+    """
     UNKNOWN = 6
-    """The outcome of a write is unknown, or too few nodes responded to a read in time."""
+    """A read timed out, or the outcome of a write is unknown. Read the key before you retry."""
     NOT_ALLOWED = 7
+    """Permission was denied: the access token is missing, is invalid or lacks a permission, or the host name is not
+    in the node's --allowed-hosts.
+    """
     UNREACHABLE = 8
+    """No node was reachable. The usual cause is a wrong --endpoints value, or a certificate problem that the error
+    message names.
+    """
     VIOLATION = 9
+    """A check found a consistency violation, corrupt or missing data, or differing keys. It comes from `verify`,
+    `loadtest`, `check`, `put-back`, `backup`, `restore` and `copy`.
+    """
     INTERRUPTED = 130
     """The command was interrupted with Ctrl-C. By shell convention, the value is 128 + SIGINT."""
     READER_GONE = 141
-    """The process that read stdout has exited, as `head` does. The value is 128 + SIGPIPE, as for a tool killed by
-    SIGPIPE.
-    """
+    """The program that read the output, such as `head`, has exited. The value is 128 + SIGPIPE."""
 
 
 class CommandFailed(ToolFailed):

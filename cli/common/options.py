@@ -1,8 +1,8 @@
 """The click options and parameter types that several commands share.
 
 An option that is declared with `option()` can also be set by an environment variable, such as KVSTORE_IF_MATCH for
-`--if-match` and KVSTORE_R for `-r`. An option that is declared with `click.option()` cannot. Those exceptions are
-listed in docs/reference/cli.md#environment-variables.
+`--if-match` and KVSTORE_R for `-r`. An option that is declared with `click.option()` cannot. Use that for an option
+whose forgotten variable could delete data or change what a command does.
 """
 
 from __future__ import annotations

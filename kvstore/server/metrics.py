@@ -11,10 +11,12 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from http import HTTPStatus
 from importlib.metadata import version
 from itertools import accumulate, pairwise
 from operator import add, sub
+from typing import Literal, NamedTuple
 
 import prometheus_client
 from prometheus_client import CollectorRegistry, Histogram, ProcessCollector
@@ -49,13 +51,22 @@ SeriesKey = tuple[str, str, int, str, int]
 """Identifies a series of requests by the first five arguments of Metrics.count_request."""
 OperationKey = tuple[str, str, int]
 """The name, consistency level and status that identify a series of operations."""
-Family = type[GaugeMetricFamily] | type[CounterMetricFamily]
 ValuesByLabel = Mapping[tuple[str, ...], float]
 """The values of a metric with labels. Each key is a tuple of label values."""
 MetricValue = float | ValuesByLabel
 Read = Callable[[], MetricValue]
 """Returns the current value of a metric."""
 LabelFilter = Callable[[Mapping[str, str]], bool]
+
+
+class Definition(NamedTuple):
+    """Describes a metric for Prometheus and for docs/reference/metrics.md."""
+
+    name: str
+    """The name without the `_total` of a counter."""
+    type: Literal["gauge", "counter", "histogram"]
+    help: str
+    labels: tuple[str, ...] = ()
 
 
 def is_error(status: int) -> bool:
@@ -107,29 +118,46 @@ class LatencySeries:
         return LATENCY_BOUNDS_S[-1]
 
 
+Latencies = Mapping[tuple[str, ...], LatencySeries]
+
+
 class Metrics(Collector):
     """The metrics registry of a node. It counts requests, and calls the registered callbacks on each scrape."""
 
     def __init__(self) -> None:
         self._series: dict[SeriesKey, LatencySeries] = {}
         self.commits = LatencySeries()
-        self._registered: dict[str, Callable[[], Metric]] = {}
+        self.definitions: dict[str, Definition] = {}
+        self._families: list[Callable[[], Metric]] = []
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
         # Without this call, prometheus_client adds a `_created` series to each of its counters and histograms.
         prometheus_client.disable_created_metrics()  # type: ignore[no-untyped-call]
-        help_text = "The number of finished HTTP requests, by method, consistency level and status code."
+        help_text = "The number of finished HTTP requests and bundled calls, including monitoring, by response status."
         self.counter("kvstore_requests", help_text, self._request_counts, ("method", "level", "status"))
-        help_text = "The number of finished requests other than monitoring, by operation, consistency level and status."
-        self.counter("kvstore_operations", help_text, self._operation_counts, ("operation", "level", "status"))
-        help_text = "The number of lock, election and vote requests, by operation and outcome."
-        self.lock_requests: defaultdict[tuple[str, ...], int] = defaultdict(int)
-        """The counts by operation and outcome, which is `ok`, `gone` (the client disconnected), or the error code."""
-        self.counter("kvstore_lock_requests", help_text, self.lock_requests.copy, ("operation", "outcome"))
-        help_text = "The time that clients waited to acquire a lock."
-        self.lock_waits = Histogram(
-            "kvstore_lock_wait_seconds", help_text, registry=self._registry, buckets=WAIT_BOUNDS_S
+        help_text = "The latency of HTTP requests, from receiving the headers to sending the response."
+        self._histogram("kvstore_request_seconds", help_text, self._request_latencies, ("method", "level"))
+        help_text = (
+            "The number of finished requests other than monitoring. Watch the statuses 503 (not applied) and 504 "
+            "(timeout or unknown outcome). With 499, the node gave up a request because its client had left. "
+            "See docs/guides/monitoring.md#how-requests-are-counted."
         )
+        self.counter("kvstore_operations", help_text, self._operation_counts, ("operation", "level", "status"))
+        help_text = "The latency of requests other than monitoring."
+        self._histogram("kvstore_operation_seconds", help_text, self._operation_latencies, ("operation", "level"))
+        help_text = "The time taken to commit a batch of writes to disk, including fsync."
+        self._histogram("kvstore_commit_seconds", help_text, lambda: {(): self.commits})
+        help_text = (
+            "The number of lock, election and vote requests. The outcome is `ok`, an error code, or `gone` if the "
+            "client disconnected. A growing count of `lock-lost` means that holders renew their leases too late."
+        )
+        self.lock_requests: defaultdict[tuple[str, ...], int] = defaultdict(int)
+        """The counts by operation and outcome."""
+        self.counter("kvstore_lock_requests", help_text, self.lock_requests.copy, ("operation", "outcome"))
+        help_text = "The time that clients waited to acquire a lock. It does not count as request latency."
+        waits = Definition("kvstore_lock_wait_seconds", "histogram", help_text)
+        self._define(waits)
+        self.lock_waits = Histogram(waits.name, waits.help, registry=self._registry, buckets=WAIT_BOUNDS_S)
         help_text = "Always 1. The label shows the kvstore version that this node runs."
         self.gauge("kvstore_build_info", help_text, lambda: {(VERSION,): 1}, ("version",))
         ProcessCollector(registry=self._registry)
@@ -161,11 +189,11 @@ class Metrics(Collector):
 
     def gauge(self, name: str, help: str, read: Read, labels: tuple[str, ...] = ()) -> None:
         """Register a gauge whose value `read` returns on each scrape. Raises ValueError for a duplicate name."""
-        self._register(GaugeMetricFamily, name, help, read, labels)
+        self.register(Definition(name, "gauge", help, labels), read)
 
     def counter(self, name: str, help: str, read: Read, labels: tuple[str, ...] = ()) -> None:
         """Register a counter whose value `read` returns on each scrape. Give the name without the `_total` suffix."""
-        self._register(CounterMetricFamily, name, help, read, labels)
+        self.register(Definition(name, "counter", help, labels), read)
 
     def exposition(self, is_visible: LabelFilter = lambda _: True) -> bytes:
         """Return the series whose labels pass the filter, in the Prometheus text format of CONTENT_TYPE."""
@@ -173,22 +201,37 @@ class Metrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metric families. The Prometheus registry calls this method once for each scrape."""
-        for family in self._registered.values():
+        for family in self._families:
             yield family()
-        yield from self._latencies()
-        help_text = "The time taken to commit a batch of writes to disk, including fsync."
-        yield _histogram("kvstore_commit_seconds", help_text, [((), self.commits)])
 
-    def _register(self, kind: Family, name: str, help: str, read: Read, labels: tuple[str, ...]) -> None:
+    def register(self, definition: Definition, read: Read) -> None:
+        """Register a gauge or a counter whose value `read` returns on each scrape."""
+        kind = GaugeMetricFamily if definition.type == "gauge" else CounterMetricFamily
+
         def family() -> Metric:
-            metric, current = kind(name, help, labels=labels), read()
+            metric, current = kind(definition.name, definition.help, labels=definition.labels), read()
             for values, value in current.items() if isinstance(current, Mapping) else [((), current)]:
                 metric.add_metric(values, value)
             return metric
 
-        if name in self._registered:
-            raise ValueError(f"metric {name} is registered already")
-        self._registered[name] = family
+        self._define(definition)
+        self._families.append(family)
+
+    def _histogram(self, name: str, help: str, read: Callable[[], Latencies], labels: tuple[str, ...] = ()) -> None:
+        def family() -> Metric:
+            metric = HistogramMetricFamily(name, help, labels=labels)
+            bounds = [*map(repr, LATENCY_BOUNDS_S), "+Inf"]
+            for values, times in read().items():
+                metric.add_metric(values, list(zip(bounds, accumulate(times.buckets), strict=True)), times.seconds)
+            return metric
+
+        self._define(Definition(name, "histogram", help, labels))
+        self._families.append(family)
+
+    def _define(self, definition: Definition) -> None:
+        if definition.name in self.definitions:
+            raise ValueError(f"metric {definition.name} is registered already")
+        self.definitions[definition.name] = definition
 
     def _request_counts(self) -> MetricValue:
         return _counts(_summed((key[:3], series) for key, series in self._series.items()))
@@ -196,13 +239,41 @@ class Metrics(Collector):
     def _operation_counts(self) -> MetricValue:
         return _counts(self.operations())
 
-    def _latencies(self) -> Iterator[Metric]:
-        requests = _summed((key[:2], series) for key, series in self._series.items())
-        help_text = "The latency of HTTP requests, from receiving the headers to sending the response."
-        yield _histogram("kvstore_request_seconds", help_text, requests.items(), ("method", "level"))
-        operations = _summed((key[:2], series) for key, series in self.operations().items())
-        help_text = "The latency of requests other than monitoring, by operation and consistency level."
-        yield _histogram("kvstore_operation_seconds", help_text, operations.items(), ("operation", "level"))
+    def _request_latencies(self) -> Latencies:
+        return _summed((key[:2], series) for key, series in self._series.items())
+
+    def _operation_latencies(self) -> Latencies:
+        return _summed((key[:2], series) for key, series in self.operations().items())
+
+
+class DeclaredMetrics[Parts]:
+    """Collects metrics that are declared as functions of a node's parts, so that they can be listed without a node.
+
+    Each function has the name of its metric, without the `_total` of a counter. It runs only when /metrics is scraped,
+    so these metrics add no cost to requests.
+    """
+
+    def __init__(self) -> None:
+        self.readers: dict[Definition, Callable[[Parts], MetricValue]] = {}
+
+    def gauge[Function: Callable[..., MetricValue]](self, help: str, *labels: str) -> Callable[[Function], Function]:
+        return self._declare("gauge", help, *labels)
+
+    def counter[Function: Callable[..., MetricValue]](self, help: str, *labels: str) -> Callable[[Function], Function]:
+        return self._declare("counter", help, *labels)
+
+    def register(self, metrics: Metrics, parts: Parts) -> None:
+        for definition, read in self.readers.items():
+            metrics.register(definition, partial(read, parts))
+
+    def _declare[Function: Callable[..., MetricValue]](
+        self, type: Literal["gauge", "counter"], help: str, *labels: str
+    ) -> Callable[[Function], Function]:
+        def add(read: Function) -> Function:
+            self.readers[Definition(read.__name__, type, help, labels)] = read
+            return read
+
+        return add
 
 
 def _summed[Key](pairs: Iterable[tuple[Key, LatencySeries]]) -> dict[Key, LatencySeries]:
@@ -226,13 +297,3 @@ class _VisibleSeries(Collector):
         for family in self.source.collect():
             family.samples = [sample for sample in family.samples if self.is_visible(sample.labels)]
             yield family
-
-
-def _histogram(
-    name: str, help: str, series: Iterable[tuple[tuple[str, ...], LatencySeries]], labels: tuple[str, ...] = ()
-) -> Metric:
-    family = HistogramMetricFamily(name, help, labels=labels)
-    bounds = [*map(repr, LATENCY_BOUNDS_S), "+Inf"]
-    for values, times in series:
-        family.add_metric(values, list(zip(bounds, accumulate(times.buckets), strict=True)), times.seconds)
-    return family

@@ -64,11 +64,18 @@ def run_command(options: CliOptions, /, *, command: tuple[str, ...], owner: str 
       kvstore lock run NAME -- COMMAND...
 
     The lease is renewed while COMMAND runs, and the lock is released when COMMAND exits. Signals are forwarded to
-    COMMAND. If the lease cannot be renewed, COMMAND gets SIGTERM 2 s before the lease expires (or a third of the lease
-    before, if that is shorter), and SIGKILL when it expires.
+    COMMAND. If the lease cannot be renewed, COMMAND and its child processes get SIGTERM 2 s before the lease expires
+    (or a third of the lease before, if that is shorter). They get SIGKILL when it expires, before another client can
+    acquire the lock.
 
-    COMMAND gets the lock's name in KVSTORE_LOCK and the fencing token in KVSTORE_FENCE, so `kvstore get`, `put` and
-    `delete` inside it are fenced automatically. A lock has no token if --permits allows several holders.
+    COMMAND gets the lock's name in KVSTORE_LOCK, the fencing token in KVSTORE_FENCE, and the store's address in
+    KVSTORE_ENDPOINTS. A lock has no token if --permits allows several holders, and then passes on that of an outer
+    `lock run` on the same store.
+
+    Inside COMMAND, `kvstore txn` and the commands that read or write one key are fenced automatically, and are refused
+    unless they use strong consistency. `import`, `copy`, `rollback` and `delete --prefix` cannot send the token, and
+    refuse to write keys. `list`, `count` and `export` read without it, and say so. For keys that the lock does not
+    protect, unset the variable: `env -u KVSTORE_FENCE kvstore get KEY`.
 
     \b
     The exit code is that of COMMAND, or one of these:

@@ -15,7 +15,6 @@ from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.server.auth.audit import AuditLog
 from kvstore.server.auth.keyring import Keyring
 from kvstore.server.config.node_config import HostPort, NodeConfig
-from kvstore.server.http import server_metrics
 from kvstore.server.http.access.authorization import AccessControl
 from kvstore.server.http.access.cors import CorsPolicy
 from kvstore.server.http.access.guard import RequestGuard
@@ -34,6 +33,7 @@ from kvstore.server.http.pipeline.change_ids import ChangeIds
 from kvstore.server.http.pipeline.dispatcher import Dispatcher
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.routes import build_route_table
+from kvstore.server.http.server_metrics import HTTP_METRICS, HttpParts
 from kvstore.server.http.slow_requests import RequestTracer
 from kvstore.server.member.cluster_operations import ClusterOperations
 from kvstore.server.member.cluster_view import ClusterView
@@ -238,10 +238,13 @@ class HttpServer:
             yield from filter(None, (host_name(address) for address in (member.http, member.peer) if address))
 
     def _register_metrics(self) -> None:
-        metrics = self.service.metrics
-        server_metrics.register_admission_metrics(self._dispatcher, self._config.requests_in_flight_max)
-        server_metrics.register_connection_metrics(metrics, self._listener)
-        server_metrics.register_watch_metrics(metrics, self._streams)
-        server_metrics.register_security_metrics(self.service)
-        if (tracer := self._tracer) is not None:
-            metrics.counter("kvstore_slow_requests", "Requests slower than --slow-request-s", lambda: tracer.slow_count)
+        tracer = self._tracer
+        parts = HttpParts(
+            self.service,
+            self._dispatcher,
+            self._listener,
+            self._streams,
+            None if tracer is None else lambda: tracer.slow_count,
+            self._config.requests_in_flight_max,
+        )
+        HTTP_METRICS.register(self.service.metrics, parts)

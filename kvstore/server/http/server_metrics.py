@@ -1,8 +1,9 @@
-"""Registers the Prometheus metrics of the HTTP server. Their values are read only when /metrics is scraped."""
+"""Declares the Prometheus metrics of the HTTP server."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from kvstore.server.auth.expiry import Expiry, most_urgent
 from kvstore.server.http.admission.rate_limits import TokenUsage
@@ -10,103 +11,195 @@ from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.handlers.streams.event_stream import EventStreams
 from kvstore.server.http.pipeline.dispatcher import Dispatcher
 from kvstore.server.http.pipeline.service import HttpService
-from kvstore.server.metrics import Metrics, ValuesByLabel
+from kvstore.server.metrics import DeclaredMetrics, MetricValue, ValuesByLabel
 
 
-def register_admission_metrics(dispatcher: Dispatcher, requests_max: int) -> None:
-    """Register the metrics for requests in flight, admission limits and rejections."""
-    metrics = dispatcher.service.metrics
-    overload = dispatcher.service.overload
-    bodies = dispatcher.service.bodies
-    delay = overload.rejection_delay
+class HttpParts(NamedTuple):
+    """The parts of the HTTP server whose state the metrics report."""
 
-    def active_requests() -> int:
-        return overload.active_requests(dispatcher.in_flight)
-
-    def limits() -> ValuesByLabel:
-        return {(kind,): min(admission.limit, requests_max) for kind, admission in overload.kinds.items()}
-
-    def expected_waits() -> ValuesByLabel:
-        return {(kind,): admission.expected_s() for kind, admission in overload.kinds.items()}
-
-    def rejections() -> ValuesByLabel:
-        """Return this node's count of rejected requests by reason. A key's primary counts forwarded writes itself."""
-        return {(reason,): count for reason, count in {**overload.rejected, "bodies": bodies.rejected}.items()}
-
-    metrics.gauge("kvstore_requests_in_flight", "HTTP requests in progress", active_requests)
-    help_text = "Requests that wait for their turn to start"
-    metrics.gauge("kvstore_requests_waiting", help_text, lambda: overload.intake.waiting)
-    metrics.gauge("kvstore_lock_waiters", "Clients waiting for a lock at this node", lambda: overload.waiters.count)
-    metrics.gauge("kvstore_body_bytes_in_flight", "Bytes of request bodies in memory", lambda: bodies.bytes_in_flight)
-    metrics.gauge("kvstore_admission_limit", "Current limit on concurrent requests of each kind", limits, ("kind",))
-    metrics.gauge("kvstore_expected_wait_seconds", "Expected latency of a new request", expected_waits, ("kind",))
-    metrics.gauge("kvstore_loop_lag_seconds", "How far the event loop is behind", lambda: overload.lag.lag_s)
-    metrics.counter("kvstore_requests_refused", "Requests rejected because of overload", rejections, ("reason",))
-    metrics.gauge("kvstore_refusals_held", "Rejections whose response is being delayed", lambda: delay.delayed_count)
-    metrics.gauge("kvstore_refusal_hold_seconds", "Current delay of overload rejections", lambda: delay.delay_s)
+    service: HttpService
+    dispatcher: Dispatcher
+    listener: HttpListener
+    streams: EventStreams
+    slow_count: Callable[[], int] | None
+    """Returns the number of slow requests. It is None if the node does not trace requests."""
+    requests_max: int
 
 
-def register_connection_metrics(metrics: Metrics, listener: HttpListener) -> None:
-    """Register the metrics for open connections and for clients that read slowly."""
-    buffers = listener.send_buffers
-    metrics.gauge("kvstore_unread_answer_bytes", "Response bytes that clients have not read", lambda: buffers.bytes)
-    help_text = "Connections closed to limit the memory used by unread responses"
-    metrics.counter("kvstore_slow_readers_cut_off", help_text, lambda: buffers.disconnected)
-    metrics.gauge("kvstore_http_connections", "Open HTTP connections", lambda: len(listener.open))
-    help_text = "HTTP connections closed because the connection limit was reached"
-    metrics.counter("kvstore_http_connections_refused", help_text, lambda: listener.evicted)
+HTTP_METRICS = DeclaredMetrics[HttpParts]()
+gauge = HTTP_METRICS.gauge
+counter = HTTP_METRICS.counter
 
 
-def register_watch_metrics(metrics: Metrics, streams: EventStreams) -> None:
-    metrics.gauge("kvstore_watchers", "Open watch streams", lambda: len(streams.open))
-    metrics.counter("kvstore_watch_events", "Watch events, counted once for each watcher", lambda: streams.events)
-    metrics.counter("kvstore_watch_resets", "Reset events sent to watchers", lambda: streams.resets)
+@gauge("The number of HTTP requests in progress, except those that wait for a lock.")
+def kvstore_requests_in_flight(http: HttpParts) -> float:
+    return http.service.overload.active_requests(http.dispatcher.in_flight)
 
 
-def register_security_metrics(service: HttpService) -> None:
-    """Register the metrics for authentication failures, the use of each token, and the audit log."""
-    metrics = service.metrics
-    access = service.access
-    audit = service.audit
-
-    def failures() -> ValuesByLabel:
-        return {} if access is None else {(reason,): count for reason, count in access.failures.items()}
-
-    def by_token(count: Callable[[TokenUsage], int]) -> ValuesByLabel:
-        used = {} if service.rates is None else service.rates.usage_by_name()
-        return {(name,): count(usage) for name, usage in used.items()}
-
-    help_text = "Requests and operations of each access token"
-    metrics.counter("kvstore_token_requests", help_text, lambda: by_token(lambda usage: usage.requests), ("token",))
-    help_text = "Requests and operations that exceeded the rate limit of their access token"
-    metrics.counter("kvstore_token_rejections", help_text, lambda: by_token(lambda usage: usage.rejected), ("token",))
-    metrics.counter("kvstore_auth_failures", "Requests that failed a token or permission check", failures, ("reason",))
-    help_text = "Audit log lines that could not be written"
-    metrics.counter("kvstore_audit_lines_lost", help_text, lambda: audit.lost_lines if audit else 0)
-    _register_token_renewal_metrics(service)
+@gauge("The number of requests that have arrived and wait for their turn to start.")
+def kvstore_requests_waiting(http: HttpParts) -> float:
+    return http.service.overload.intake.waiting
 
 
-def _register_token_renewal_metrics(service: HttpService) -> None:
-    access = service.access
+@counter("The number of requests that took longer than --slow-request-s. See docs/guides/monitoring.md#trace-one-request.")
+def kvstore_slow_requests(http: HttpParts) -> MetricValue:
+    return {} if http.slow_count is None else http.slow_count()
 
-    def by_token(value: Callable[[Expiry], float]) -> ValuesByLabel:
-        now_ms = service.wall_ms()
-        if access is None or not access.keyring.is_fresh(now_ms):  # A cut-off node may have missed a renewal.
-            return {}
-        return {(expiry.name,): value(expiry) for expiry in most_urgent(access.keyring.tokens, now_ms)}
 
-    def expiry_times() -> ValuesByLabel:
-        return by_token(lambda expiry: expiry.expires_ms / 1000)
+@gauge("The number of clients that are waiting for a lock at this node.")
+def kvstore_lock_waiters(http: HttpParts) -> float:
+    return http.service.overload.waiters.count
 
-    def renewals_needed() -> ValuesByLabel:
-        return by_token(lambda expiry: int(expiry.needs_renewal))
 
-    def old_secret_uses() -> ValuesByLabel:
-        return {} if access is None else {(str(name),): count for name, count in access.old_secrets.counts().items()}
+@gauge("The size of the request bodies in memory.")
+def kvstore_body_bytes_in_flight(http: HttpParts) -> float:
+    return http.service.bodies.bytes_in_flight
 
-    help_text = "The Unix time at which an access token expires"
-    service.metrics.gauge("kvstore_token_expiry_timestamp_seconds", help_text, expiry_times, ("token",))
-    help_text = "1 if an access token expires soon or has just expired"
-    service.metrics.gauge("kvstore_token_needs_renewal", help_text, renewals_needed, ("token",))
-    help_text = "Accepted uses of a secret that a rotation has replaced"
-    service.metrics.counter("kvstore_token_old_secret_uses", help_text, old_secret_uses, ("token",))
+
+@gauge(
+    "The current limit on concurrent requests of each kind. Below 640, the node is overloaded. The kind is `read`, "
+    "`write`, `lock`, `renewal` (of keys, during an overload), `page` (listings) or `batch`.",
+    "kind",
+)
+def kvstore_admission_limit(http: HttpParts) -> ValuesByLabel:
+    kinds = http.service.overload.kinds
+    return {(kind,): min(admission.limit, http.requests_max) for kind, admission in kinds.items()}
+
+
+@gauge("The expected latency of a new request, by the kinds of `kvstore_admission_limit`.", "kind")
+def kvstore_expected_wait_seconds(http: HttpParts) -> ValuesByLabel:
+    return {(kind,): admission.expected_s() for kind, admission in http.service.overload.kinds.items()}
+
+
+@gauge(
+    "How far the event loop is behind. If it stays above 0.1, the machine is too small or is busy with other programs."
+)
+def kvstore_loop_lag_seconds(http: HttpParts) -> float:
+    return http.service.overload.lag.lag_s
+
+
+@counter(
+    "The number of requests that this node rejected because of overload. "
+    "See docs/guides/troubleshooting.md#requests-fail-with-overloaded for the reasons.",
+    "reason",
+)
+def kvstore_requests_refused(http: HttpParts) -> ValuesByLabel:
+    """Return this node's count of rejected requests by reason. A key's primary counts forwarded writes itself."""
+    rejected = {**http.service.overload.rejected, "bodies": http.service.bodies.rejected}
+    return {(reason,): count for reason, count in rejected.items()}
+
+
+@gauge("The number of rejections whose response the node is delaying.")
+def kvstore_refusals_held(http: HttpParts) -> float:
+    return http.service.overload.rejection_delay.delayed_count
+
+
+@gauge("The current delay of overload rejections. Above 0, clients are ignoring `Retry-After`.")
+def kvstore_refusal_hold_seconds(http: HttpParts) -> float:
+    return http.service.overload.rejection_delay.delay_s
+
+
+@gauge("The size of the responses that clients have not read yet.")
+def kvstore_unread_answer_bytes(http: HttpParts) -> float:
+    return http.listener.send_buffers.bytes
+
+
+@counter("The number of connections that were closed because their unread responses used too much memory.")
+def kvstore_slow_readers_cut_off(http: HttpParts) -> float:
+    return http.listener.send_buffers.disconnected
+
+
+@gauge("The number of open HTTP connections.")
+def kvstore_http_connections(http: HttpParts) -> float:
+    return len(http.listener.open)
+
+
+@counter("The number of HTTP connections that were closed because --connections-max was reached.")
+def kvstore_http_connections_refused(http: HttpParts) -> float:
+    return http.listener.evicted
+
+
+@gauge("The number of open watch streams.")
+def kvstore_watchers(http: HttpParts) -> float:
+    return len(http.streams.open)
+
+
+@counter("The number of watch events sent. An event counts once for each watcher.")
+def kvstore_watch_events(http: HttpParts) -> float:
+    return http.streams.events
+
+
+@counter(
+    "The number of reset events sent. Frequent resets mean that watchers read too slowly or stay disconnected for too "
+    "long."
+)
+def kvstore_watch_resets(http: HttpParts) -> float:
+    return http.streams.resets
+
+
+@counter(
+    "The number of requests of each existing access token, including the rejected ones. They count as for a rate "
+    "limit. "
+    "See docs/guides/security.md#what-counts-as-a-request.",
+    "token",
+)
+def kvstore_token_requests(http: HttpParts) -> ValuesByLabel:
+    return _usage_by_token(http.service, lambda usage: usage.requests)
+
+
+@counter("The number of requests that exceeded the rate limit of their access token.", "token")
+def kvstore_token_rejections(http: HttpParts) -> ValuesByLabel:
+    return _usage_by_token(http.service, lambda usage: usage.rejected)
+
+
+@counter(
+    "The number of requests that failed a token or permission check. The reason is `missing`, `wrong` (an unknown or "
+    "revoked token), `expired`, `forbidden` (a missing permission) or `unconfirmed` (the node cannot read the token "
+    "list from a majority).",
+    "reason",
+)
+def kvstore_auth_failures(http: HttpParts) -> ValuesByLabel:
+    access = http.service.access
+    return {} if access is None else {(reason,): count for reason, count in access.failures.items()}
+
+
+@counter("The number of audit log entries that could not be written.")
+def kvstore_audit_lines_lost(http: HttpParts) -> float:
+    return http.service.audit.lost_lines if http.service.audit else 0
+
+
+@gauge(
+    "The Unix time at which an access token expires. It covers the 100 most urgent of the tokens that can cause a "
+    "warning. A node that cannot read the tokens omits it.",
+    "token",
+)
+def kvstore_token_expiry_timestamp_seconds(http: HttpParts) -> ValuesByLabel:
+    return _expiry_by_token(http.service, lambda expiry: expiry.expires_ms / 1000)
+
+
+@gauge(
+    "1 if an access token expires soon or has just expired. It covers the same tokens as "
+    "`kvstore_token_expiry_timestamp_seconds`. "
+    "See docs/guides/security.md#expiry-warnings.",
+    "token",
+)
+def kvstore_token_needs_renewal(http: HttpParts) -> ValuesByLabel:
+    return _expiry_by_token(http.service, lambda expiry: int(expiry.needs_renewal))
+
+
+@counter("The number of accepted uses of a replaced secret, for each token that is in a grace period.", "token")
+def kvstore_token_old_secret_uses(http: HttpParts) -> ValuesByLabel:
+    access = http.service.access
+    return {} if access is None else {(str(name),): count for name, count in access.old_secrets.counts().items()}
+
+
+def _usage_by_token(service: HttpService, count: Callable[[TokenUsage], int]) -> ValuesByLabel:
+    used = {} if service.rates is None else service.rates.usage_by_name()
+    return {(name,): count(usage) for name, usage in used.items()}
+
+
+def _expiry_by_token(service: HttpService, value: Callable[[Expiry], float]) -> ValuesByLabel:
+    access, now_ms = service.access, service.wall_ms()
+    if access is None or not access.keyring.is_fresh(now_ms):  # A cut-off node may have missed a renewal.
+        return {}
+    return {(expiry.name,): value(expiry) for expiry in most_urgent(access.keyring.tokens, now_ms)}

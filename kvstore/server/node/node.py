@@ -47,7 +47,7 @@ from kvstore.server.metrics import Metrics
 from kvstore.server.node.allocator import trim_when_cache_shrinks
 from kvstore.server.node.database import NodeDatabase
 from kvstore.server.node.encryption import start_tls, warn_of_second_secret
-from kvstore.server.node.metrics import NodeParts, register_node_metrics
+from kvstore.server.node.metrics import NODE_METRICS, NodeParts
 from kvstore.server.node.prerequisites import ListenAddresses
 from kvstore.server.node.problem_report import report_problems
 from kvstore.server.stats.disk_timing import CommitTimer
@@ -268,7 +268,7 @@ class Node:
         cluster.dispatcher.report_problems = lambda: report_problems(
             self._config, parts, self._http.service, self._survey
         )
-        register_node_metrics(self._metrics, parts)
+        NODE_METRICS.register(self._metrics, parts)
 
     async def _connect_to_peers(self, topology: Topology) -> None:
         """Open the peer port and start the cluster components. A restarting member then waits briefly to be ready."""

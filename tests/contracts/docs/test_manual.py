@@ -1,4 +1,4 @@
-"""Checks the manual against the code: settings, commands, metrics, limits, quoted messages, links and file paths."""
+"""Checks the manual against the code: command names, limits, quoted messages, links and file paths."""
 
 from __future__ import annotations
 
@@ -7,14 +7,10 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-import click
 import pytest
 
-from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.main import COMMANDS
-from kvstore.server.config.settings import SETTINGS, Setting
 from tests.support.repository import ROOT
-from tests.unit.cli.all_commands import commands
 
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/DESIGN.md")])
 DIRECTORIES = ("cli", "cluster", "deploy", "docs", "examples", "kvstore", "loadtests", "storage", "tests")
@@ -85,59 +81,11 @@ def named_paths() -> Iterator[tuple[Path, str]]:
                 yield file, path
 
 
-@pytest.mark.parametrize("setting", SETTINGS, ids=lambda setting: setting.name)
-def test_every_setting_is_listed_with_its_default_and_help_text(setting: Setting) -> None:
-    default = "required" if setting.default is None else f"`{setting.default}`" if setting.default else "none"
-    flag = f"`{setting.flag} {setting.metavar}`" if setting.metavar else f"`{setting.flag}`"
-
-    assert [flag, f"`{setting.variable}`", default, setting.help] in table_rows(read_page("reference/settings.md"))
-
-
-def test_only_existing_settings_are_listed() -> None:
-    listed = set(re.findall(r"\| `(KVSTORE_\w+)` \|", read_page("reference/settings.md")))
-
-    assert listed == {setting.variable for setting in SETTINGS}
-
-
-def test_every_command_is_listed() -> None:
-    listed = set(re.findall(r"^\| \[?`kvstore ([\w-]+)`", read_page("reference/cli.md"), re.MULTILINE))
-
-    assert listed == set(COMMANDS)
-
-
-def test_every_option_that_has_no_variable_is_listed() -> None:
-    read_elsewhere = {"--endpoints", "-o", "--token", "--token-file", "--ca", "--cert", "--key"}
-    without_variable = {
-        (name, parameter.opts[0])
-        for name, command in commands().items()
-        for parameter in command.params
-        if name != "serve" and isinstance(parameter, click.Option) and parameter.envvar is None
-        if parameter.opts[0] not in read_elsewhere
-    }
-    section = read_page("reference/cli.md").partition("## Environment variables")[2].partition("\n## ")[0]
-    rows = [[re.findall(r"`(.*?)`", cell) for cell in cells] for cells in table_rows(section)]
-
-    assert {(name, flag) for names, flags in rows for name in names for flag in flags} == without_variable
-
-
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_pages_name_only_existing_commands(page: Path) -> None:
     named = re.findall(r"(?:^ *\$ |`|; ?)kvstore ([a-z]+)", page.read_text("utf-8"), re.MULTILINE)
 
     assert set(named) <= set(COMMANDS)
-
-
-def test_every_exit_code_is_listed() -> None:
-    listed = {int(cells[0]) for cells in table_rows(read_page("reference/cli.md")) if cells[0].isdigit()}
-
-    assert listed == set(map(int, ExitCode))
-
-
-def test_every_metric_is_listed() -> None:
-    exported = set(re.findall(r'(?:"|def )(kvstore_\w+)["(]', python_source("kvstore/server")))
-    listed = re.findall(r"^\| `(kvstore_\w+)`", read_page("reference/metrics.md"), re.MULTILINE)
-
-    assert {name.removesuffix("_total") for name in listed} == exported
 
 
 def test_listed_limits_match_their_constants() -> None:

@@ -1,7 +1,11 @@
-"""Tests that a real node exports the metrics that the Grafana dashboard and the Prometheus alerts query."""
+"""Tests that a real node exports the metrics that the Grafana dashboard and the Prometheus alerts query.
+
+The metrics reference must list exactly the node's metrics.
+"""
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from contextlib import closing
 from pathlib import Path
@@ -12,6 +16,7 @@ from kvstore.tls.authority import Authority
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.deployment_files import alert_queries, dashboard_queries
 from tests.support.http_client import Client
+from tests.support.repository import ROOT
 from tests.support.tls_cluster import tls_flags
 from tests.support.tokens import ROOT_TOKEN, call_with_token
 
@@ -53,3 +58,8 @@ def test_node_exports_every_metric_and_label_that_panels_and_alerts_use(tmp_path
             wait_until(lambda: not missing_series(client), "the metrics that need a heartbeat")
         finally:
             print("missing:", missing_series(client))
+
+        exposition = client.call("GET", "/metrics", headers=AS_ROOT).body.decode()
+        reference = (ROOT / "docs/reference/metrics.md").read_text("utf-8")
+        listed = re.findall(r"^\| `(kvstore_\w+)` \| (\w+) ", reference, re.MULTILINE)
+        assert sorted(listed) == sorted(re.findall(r"^# TYPE (kvstore_\w+) (\w+)", exposition, re.MULTILINE))
