@@ -2,6 +2,8 @@
 
 The rate doubles until it misses the limits, and a bisection then narrows the gap. A pause of the machine can spoil a
 step, but cannot make one pass. A rate therefore holds if one step held, and is too high only after several misses.
+
+The consistency check uses processor time in bursts, which would decide the p99. It runs only after the search.
 """
 
 from __future__ import annotations
@@ -23,6 +25,15 @@ FINAL_MISSES = 3
 STEPS_PLANNED = 24
 """A search for some thousand requests a second needs about 20 steps, with its warm-up and repeated steps."""
 STEP_S_MIN = 1.5
+REQUESTS_MIN = 2000
+"""In a step with fewer requests, at most 20 slow ones decide the p99. Its miss does not end the doubling."""
+CHECK_S_MAX = 15.0
+"""The time that is reserved for the consistency check: a third each for its start, its requests and its analysis."""
+
+
+def check_seconds(total_s: float) -> float:
+    """Return the part of a run's time that the search leaves to the consistency check."""
+    return min(total_s / 3, CHECK_S_MAX)
 
 
 def step_seconds(total_s: float) -> float:
@@ -31,6 +42,8 @@ def step_seconds(total_s: float) -> float:
 
 def next_rate(steps: Sequence[Step]) -> float | None:
     """Return the rate to offer after these steps, or None if the search has ended."""
+    if _may_double_after_miss(steps):
+        return 2 * (steps[-1].offered_rate or 0)
     held = _highest_held(steps)
     misses = Counter(step.offered_rate or 0 for step in steps if (step.offered_rate or 0) > held)
     if not misses:
@@ -54,6 +67,15 @@ def capacity_of(steps: Sequence[Step], p99_limit_ms: float) -> Capacity:
         return Capacity(held, p99_limit_ms, "generator")
     has_ended = next_rate(steps) is None or 0 < lowest <= PRECISION * held
     return Capacity(held, p99_limit_ms, "store" if has_ended else "time")
+
+
+def _may_double_after_miss(steps: Sequence[Step]) -> bool:
+    """Return whether the last step tried a new highest rate, achieved it, and had too few requests to rule it out."""
+    if not steps:
+        return False
+    *earlier, last = steps
+    is_highest = all((step.offered_rate or 0) < (last.offered_rate or 0) for step in earlier)
+    return is_highest and bool(last.missed) and "rate" not in last.missed and last.requests < REQUESTS_MIN
 
 
 def _highest_held(steps: Sequence[Step]) -> float:

@@ -9,7 +9,7 @@ import secrets
 import signal
 import sys
 from collections import Counter
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -125,7 +125,7 @@ class LoadTest:
         self.lag = LagMeter()
         self.completion = Completion()
         self.ramp = Ramp()
-        self.pacing = Pacing(environment, self._open_connections)
+        self.pacing = Pacing(environment, self._open_connections, partial(self._start_check, repeats=False))
         self._measuring_lag: gevent.Greenlet | None = None
         self._fixed = {name: getattr(self.options, name) for name in (*FIXED_OPTIONS, *CREDENTIAL_OPTIONS)}
 
@@ -203,21 +203,14 @@ class LoadTest:
         if not self.is_worker:
             if IS_TARGET_FIXED:
                 vars(self.options).update(self._fixed)
-            setattr(self.options, RUN_PREFIX_OPTION, prefix := f"{self.options.key_prefix}{secrets.token_hex(4)}/")
+            setattr(self.options, RUN_PREFIX_OPTION, f"{self.options.key_prefix}{secrets.token_hex(4)}/")
             self.findings = []
             self.verdict = None
             self.completion = Completion()
             self.completion.begin(self.environment.runner)
-            if not self.options.no_judge:
-                self.verifier = BackgroundVerifier(
-                    self.addresses,
-                    self.options.run_time,
-                    self.credentials,
-                    f"{prefix}verify/",
-                    runs_all=self.options.check_everything,
-                    is_light=self.pacing.is_search,
-                )
         self.prefix = getattr(self.options, RUN_PREFIX_OPTION)
+        if not (self.is_worker or self.options.no_judge or self.pacing.is_search):  # A search starts the check later.
+            self._start_check(self.options.run_time, repeats=True)
 
     def end(self) -> None:
         """Complete the statistics: a worker sends its last ones, and the master waits for the consistency check."""
@@ -287,6 +280,16 @@ class LoadTest:
         self.environment.process_exit_code = int(self.verdict.exit_code)
         if self.options.verdict:
             self.verdict.write(Path(self.options.verdict))
+
+    def _start_check(self, seconds: float | None, *, repeats: bool) -> None:
+        self.verifier = BackgroundVerifier(
+            self.addresses,
+            seconds,
+            self.credentials,
+            f"{self.prefix}verify/",
+            runs_all=self.options.check_everything,
+            repeats=repeats,
+        )
 
     def _open_connections(self, count: int) -> None:
         """Open the connections that the users of plain HTTP share, divided among the nodes."""

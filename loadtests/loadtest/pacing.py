@@ -13,7 +13,7 @@ import msgspec
 from locust.env import Environment
 from locust.runners import STATE_MISSING, STATE_RUNNING, MasterRunner
 
-from kvstore.loadtest.capacity import FIRST_RATE, capacity_of, next_rate, step_seconds
+from kvstore.loadtest.capacity import FIRST_RATE, LOWEST_RATE, capacity_of, check_seconds, next_rate, step_seconds
 from kvstore.loadtest.open_loop import GIVE_UP_S, USERS_MAX, OpenLoop, Period, Schedule
 from kvstore.loadtest.profiles import CAPACITY, rate_periods
 from kvstore.loadtest.samples import Sample, request_stats, step_of
@@ -37,10 +37,14 @@ POLL_S = 0.02
 class Pacing:
     """Exists in every Locust process. A process without workers is its own master, and sends messages to itself."""
 
-    def __init__(self, environment: Environment, open_connections: Callable[[int], None]) -> None:
+    def __init__(
+        self, environment: Environment, open_connections: Callable[[int], None], start_check: Callable[[float], None]
+    ) -> None:
+        """Register the messages. `start_check` starts one round of the consistency check, of the given seconds."""
         assert environment.runner is not None
         self._environment = environment
         self._open_connections = open_connections
+        self._start_check = start_check
         self._runner = environment.runner
         self._recorder = StepRecorder()
         self._open_loop: OpenLoop | None = None
@@ -62,6 +66,10 @@ class Pacing:
     @property
     def _options(self) -> Any:
         return self._environment.parsed_options
+
+    @property
+    def _backlog_s_max(self) -> float:
+        return max(BACKLOG_S_MIN, BACKLOG_LIMITS * float(self._options.p99_ms) / 1000)
 
     @property
     def is_search(self) -> bool:
@@ -117,7 +125,10 @@ class Pacing:
         while self._runner.state != STATE_RUNNING:
             gevent.sleep(POLL_S)
         if self.is_search:
-            self._search(seconds, thresholds)
+            check_s = 0 if self._options.no_judge else check_seconds(seconds)
+            self._search(seconds - check_s, thresholds)
+            if check_s:
+                self._check_under_load(check_s)
             return
         shape = rate_periods(self._options.threshold_profile)
         periods = [
@@ -129,14 +140,13 @@ class Pacing:
     def _search(self, seconds: float, thresholds: Thresholds) -> None:
         limit_ms, step_s = self._options.p99_ms, step_seconds(seconds)
         deadline_s = time.monotonic() + seconds
-        backlog_s_max = max(BACKLOG_S_MIN, BACKLOG_LIMITS * limit_ms / 1000)
         self._run(Schedule([Period(next(self._numbers), FIRST_RATE, step_s / 2)], limit_ms))  # The warm-up.
         while (rate := next_rate(self._judged)) and time.monotonic() + step_s <= deadline_s:
             users = math.ceil(rate * WARM_S / (len(self._live_workers()) or 1))
             self._run(Schedule([], limit_ms, warm_users=min(users, USERS_MAX)))
             settling = Period(next(self._numbers), rate, step_s * SETTLING_SHARE)
             measured = Period(next(self._numbers), rate, step_s - settling.seconds)
-            processes = self._run(Schedule([settling, measured], limit_ms, backlog_s_max))
+            processes = self._run(Schedule([settling, measured], limit_ms, self._backlog_s_max))
             complete = self._samples.get(measured.number, [])
             if not (samples := complete or self._samples.get(settling.number)):
                 return  # The workers are lost.
@@ -147,6 +157,16 @@ class Pacing:
             if len(complete) < processes or step.requests < RATE_SHARE_MIN * rate * measured.seconds:
                 missed.add("rate")
             self._judged.append(msgspec.structs.replace(step, missed=sorted(missed)))
+
+    def _check_under_load(self, seconds: float) -> None:
+        """Offer the rate that held while the check starts and sends its requests. This step is not judged."""
+        limit_ms = self._options.p99_ms
+        rate = capacity_of(self._judged, limit_ms).rate or LOWEST_RATE
+        self._start_check(seconds / 3)
+        deadline_s = time.monotonic() + 2 * seconds / 3
+        # The check can overload a store at its capacity. The load then resumes when the backlog has drained.
+        while self._live_workers() and (left_s := deadline_s - time.monotonic()) > POLL_S:
+            self._run(Schedule([Period(next(self._numbers), rate, left_s)], limit_ms, self._backlog_s_max))
 
     def _run(self, schedule: Schedule) -> int:
         """Divide a schedule among the processes, wait for their samples, and return the number of processes."""

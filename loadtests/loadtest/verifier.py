@@ -26,9 +26,6 @@ ROUND_S = 10
 """How long one round of `kvstore verify` sends requests. Its final reads, clean-up and analysis take extra time."""
 RATE = 60
 """The maximum operations per second of `kvstore verify`. The rate is low because Locust generates the load."""
-LIGHT_ROUND_S, LIGHT_RATE = 120, 20
-"""The same for a search for the capacity. The processor time of an analysis and of the next round's start can spoil a
-step, so one round covers a search of the default length."""
 LAST_ROUND_TIMEOUT_S = 250.0
 """How long to wait for the running round of `kvstore verify` after the load has ended."""
 OPTIONAL_WORKLOADS = ("vote", "history", "convergence")
@@ -52,19 +49,18 @@ class BackgroundVerifier:
         prefix: str,
         *,
         runs_all: bool,
-        is_light: bool = False,
+        repeats: bool,
     ) -> None:
-        """Start the first round. `seconds` is the duration of the load test, or None if the duration is unknown."""
+        """Start the first round, which is the only one unless `repeats` is set. `seconds` can shorten the rounds."""
         workloads = [name for name in WORKLOADS if runs_all or name not in OPTIONAL_WORKLOADS]
-        round_s, rate = (LIGHT_ROUND_S, LIGHT_RATE) if is_light else (ROUND_S, RATE)
-        round_s = max(1, round(min(seconds or round_s, round_s)))
+        round_s = max(1, round(min(seconds or ROUND_S, ROUND_S)))
         self._command = [sys.executable, "-P", "-m", "kvstore", "verify", "-o", "json"]
-        self._command += ["--rate", str(rate), "--time", f"{round_s}s"]
+        self._command += ["--rate", str(RATE), "--time", f"{round_s}s"]
         self._command += [f"--prefix={prefix}", "--workload", ",".join(workloads)]
         self._nodes = nodes
         self._credentials = credentials
         self._needs_all_nodes = runs_all or backend_kind(nodes) != "cluster"
-        self._is_stopping = False
+        self._repeats = repeats
         self._operations = 0
         self._failed_rounds: list[VerifierResult] = []
         """The results of the rounds that found a violation or were undecided."""
@@ -72,7 +68,7 @@ class BackgroundVerifier:
 
     def finish(self) -> VerifierResult:
         """Wait for the running round to end, and return the worst result of all rounds."""
-        self._is_stopping = True
+        self._repeats = False
         self._running.join(LAST_ROUND_TIMEOUT_S)
         if not self._running.dead:
             self._running.kill()
@@ -87,7 +83,7 @@ class BackgroundVerifier:
         return VerifierResult(CHECK_NAME, "held", f"in {self._operations:,} operations of kvstore verify")
 
     def _run(self) -> None:
-        while not self._is_stopping:
+        while True:
             with subprocess.Popen(
                 self._command, env=self._environment(), stdout=subprocess.PIPE, stderr=subprocess.PIPE
             ) as process:
@@ -98,6 +94,8 @@ class BackgroundVerifier:
             self._record_round(process.returncode, out.decode(errors="replace"), err.decode(errors="replace"))
             if process.returncode not in _VERDICTS:
                 gevent.sleep(1)  # A round that cannot start would otherwise be repeated without a pause.
+            if not self._repeats:
+                return
 
     def _environment(self) -> dict[str, str]:
         """Leave out the nodes that are down, because a round is undecided without a final read at each of its nodes."""

@@ -27,3 +27,16 @@ def test_violation_decides_the_exit_code_and_a_missed_threshold_is_also_reported
     assert result.code == LoadTestExitCode.VIOLATED
     assert [finding["verdict"] for finding in result.verdict["findings"]] == ["violated"]
     assert "failed: p95_ms" in result.out
+
+
+@pytest.mark.extended
+def test_violation_after_a_capacity_search_decides_the_exit_code(tmp_path: Path) -> None:
+    search = ("--threshold-profile", "capacity", "--p99-ms", "1000", "-t", "15s", "HotKeyUser")
+    with (
+        ClusterHarness(tmp_path / "node", 1, replicas=1) as node,
+        FaultyNode(node.url("n1"), "lost-write") as faulty,
+    ):
+        result = run_locust(faulty.url, tmp_path, *search)
+
+    assert result.code == LoadTestExitCode.VIOLATED
+    assert result.verdict["steps"]

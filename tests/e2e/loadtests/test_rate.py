@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +17,15 @@ from tests.support.relay import Relay
 
 pytestmark = [pytest.mark.cluster, pytest.mark.extended]
 RATE, SECONDS = 60, 5
+SCENARIO = """
+from locust import task
+from kvstore.integrations.locust import KvstoreUser
+
+class Reader(KvstoreUser):
+    @task
+    def read(self):
+        self.client.get("load/keys/1")
+"""
 
 
 @pytest.fixture(scope="module")
@@ -24,10 +34,12 @@ def url(tmp_path_factory) -> Iterator[str]:
         yield node.url("n1")
 
 
-def run(address: str, directory: Path, options: str) -> dict[str, Any]:
+def run(address: str, directory: Path, options: str, *, has_check: bool = False) -> dict[str, Any]:
     (directory / "limits.toml").write_text("[any]\nfailures_max = 0")
     paths = f"--report={directory}", f"--thresholds={directory / 'limits.toml'}"
-    result = Cli([address])("loadtest", *paths, *f"--workload=c --keys=20 -o json {options} -- --no-judge".split())
+    options += "" if has_check else " -- --no-judge"
+    workload = "" if "--locustfile" in options else "--workload=c --keys=20"
+    result = Cli([address])("loadtest", *paths, *f"{workload} -o json {options}".split())
     assert result.out, result.err
     return json.loads(result.out)
 
@@ -77,6 +89,45 @@ def test_capacity_is_the_highest_step_that_held(url: str, tmp_path: Path) -> Non
     assert [step["offered_rate"] for step in verdict["steps"]] == [100, 200]
     assert verdict["capacity"] == {"rate": 200, "p99_limit_ms": 1000, "limited_by": "time"}
     assert verdict["exit_code"] == 0
+
+
+@pytest.mark.parametrize("options", ["", "--processes=2 --locustfile={}"])
+def test_capacity_is_checked_once_after_the_last_measured_step(url: str, tmp_path: Path, options: str) -> None:
+    (scenario := tmp_path / "reader.py").write_text(SCENARIO)
+    log: list[bytes] = []
+    with Relay(url) as proxy:
+        proxy.fail_after(lambda request: bool(log.append(request)))
+        options = f"--profile=capacity --p99=30s --time=7s {options.format(scenario)}"
+        verdict = run(proxy.address, tmp_path, options, has_check=True)
+    assert [finding["verdict"] for finding in verdict["findings"]] == ["held"]
+    assert verdict["exit_code"] == 0
+    rates = [step["offered_rate"] for step in verdict["steps"]]
+    assert rates in ([100], [100, 200])
+    assert verdict["capacity"]["rate"] == rates[-1]
+    reads = [number for number, request in enumerate(log) if re.match(rb"GET /v1/kv/\S*keys(/|%2F)", request)]
+    first_check = next(number for number, request in enumerate(log) if b"verify" in request)
+    warm_up, searched, beside_check = 75, 1.5 * sum(rates), round(rates[-1] * 14 / 9)
+    assert sum(number < first_check for number in reads) >= warm_up + searched
+    assert len(reads) == pytest.approx(warm_up + searched + beside_check, abs=20)  # Users start with one request.
+
+
+@pytest.mark.alone
+def test_load_beside_the_check_resumes_after_a_backlog(url: str, tmp_path: Path) -> None:
+    reads: list[float] = []
+    pause_ends: list[float] = []
+
+    def hold(request: bytes) -> bool:
+        if b"verify" in request and not pause_ends:
+            pause_ends.append(time.monotonic() + 1.5)
+        if request.startswith(b"GET /v1/kv/") and b"keys%2F" in request:
+            reads.append(time.monotonic())
+            time.sleep(max(0, max(pause_ends, default=0) - time.monotonic()))
+        return False
+
+    with Relay(url) as proxy:
+        proxy.fail_after(hold)
+        run(proxy.address, tmp_path, "--profile=capacity --p99=200ms --time=45s", has_check=True)
+    assert reads[-1] > pause_ends[0] + 0.5
 
 
 def test_rate_beyond_the_generator_is_inconclusive(url: str, tmp_path: Path) -> None:

@@ -6,21 +6,24 @@ import random
 from collections.abc import Collection
 from itertools import combinations
 
+import msgspec
 import pytest
 
-from kvstore.loadtest.capacity import STEPS_PLANNED, capacity_of, next_rate
+from kvstore.loadtest.capacity import STEPS_PLANNED, capacity_of, check_seconds, next_rate
 from kvstore.loadtest.profiles import rate_periods
 from kvstore.loadtest.samples import Sample, step_of
 from kvstore.loadtest.steps import Step, generator_problem
 from kvstore.loadtest.verdict import LoadTestVerdict
 
 
-def search(limit: float, spoiled: Collection[int] = (), *, is_generator: bool = False) -> list[Step]:
-    """Search a store that holds every rate up to the limit, except in the steps with the spoiled numbers."""
+def search(
+    limit: float, spoiled: Collection[int] = (), *, slow_rates: Collection[int] = (), is_generator: bool = False
+) -> list[Step]:
+    """Search a store that holds every rate up to the limit, except in the spoiled steps and at the slow rates."""
     steps: list[Step] = []
     while (rate := next_rate(steps)) and len(steps) < STEPS_PLANNED - 1:
-        holds = rate <= limit and len(steps) not in spoiled
-        figures = {"seconds": 5, "requests": 1, "failures": 0, "p50_ms": 1, "p99_ms": 1, "max_ms": 1}
+        holds = rate <= limit and len(steps) not in spoiled and rate not in slow_rates
+        figures = {"seconds": 4, "requests": 4 * rate, "failures": 0, "p50_ms": 1, "p99_ms": 1, "max_ms": 1}
         kept_up, missed = holds or not is_generator, [] if holds else ["p99_ms"]
         steps.append(Step(offered_rate=rate, achieved_rate=rate, generator_kept_up=kept_up, missed=missed, **figures))
     return steps
@@ -37,6 +40,22 @@ def test_search_ends_just_below_the_limit(limit: int) -> None:
 def test_two_pauses_of_the_machine_do_not_spoil_the_search(limit: int) -> None:
     for spoiled in combinations(range(STEPS_PLANNED), 2):
         assert limit / 1.25 <= capacity_of(search(limit, spoiled), 20).rate <= limit, spoiled
+
+
+@pytest.mark.parametrize("lowest", [100, 200, 400])
+def test_slow_requests_in_every_small_step_do_not_end_the_search(lowest: int) -> None:
+    steps = search(2100, slow_rates=range(lowest, 500))
+    assert 2100 / 1.07 <= capacity_of(steps, 20).rate <= 2100
+    assert [step.offered_rate for step in steps[:5]] == [100, 200, 400, 800, 1600]
+
+
+def test_search_does_not_double_a_rate_that_the_store_did_not_achieve() -> None:
+    assert next_rate([msgspec.structs.replace(search(0)[0], missed=["p99_ms", "rate"])]) == 100
+
+
+@pytest.mark.parametrize(("total_s", "check_s"), [(9, 3), (120, 15), (3600, 15)])
+def test_check_takes_a_short_part_of_the_time(total_s: float, check_s: float) -> None:
+    assert check_seconds(total_s) == check_s
 
 
 def test_result_is_a_lower_bound_if_the_generator_or_the_time_gave_out() -> None:
