@@ -41,7 +41,9 @@ def kvstore_requests_waiting(http: HttpParts) -> float:
     return http.service.overload.intake.waiting
 
 
-@counter("The number of requests that took longer than --slow-request-s. See docs/guides/monitoring.md#trace-one-request.")
+@counter(
+    "The number of requests that took longer than --slow-request-s. See docs/guides/monitoring.md#trace-one-request."
+)
 def kvstore_slow_requests(http: HttpParts) -> MetricValue:
     return {} if http.slow_count is None else http.slow_count()
 
