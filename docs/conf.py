@@ -1,7 +1,7 @@
 """The Sphinx configuration of `make docs`, which builds the manual as a site that can be read without a network.
 
 The pages are plain Markdown, written to be read in the repository. The site's source directory is therefore the whole
-repository, and its navigation comes from the tables of docs/README.md. A page that they do not list fails the build.
+repository, and its navigation comes from the table in docs/README.md. A page that it does not list fails the build.
 """
 
 from __future__ import annotations
@@ -52,10 +52,8 @@ def _add_navigation(app: Sphinx, page: str, source: list[str]) -> None:
 
 
 def _topics(index: str) -> Iterator[tuple[str, list[str]]]:
-    """Yield each row of the index's first table with its pages, and then each later section with its pages."""
-    first, *sections = index.split("\n## ")
-    rows = re.findall(r"^\| (.*?) \|(.*\]\(.*)$", first, re.MULTILINE)
-    for caption, text in (*rows, *(section.split("\n", 1) for section in sections)):
+    """Yield each row of the index's table with its pages."""
+    for caption, text in re.findall(r"^\| (.*?) \|(.*\]\(.*)$", index, re.MULTILINE):
         yield caption, [posixpath.normpath(f"docs/{name}") for name in re.findall(r"\]\(([^)#]*)\.md\)", text)]
 
 
