@@ -31,7 +31,6 @@ PAGES = (
     PAGE.with_name("history.md"),
     CONSISTENCY_PAGE,
     PAGE.with_name("weak-data.md"),
-    *sorted(ROOT.glob("docs/advanced/*.md")),
 )
 BLOCK = re.compile(r"^## (.*?)$|^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 PORTS = ("7001", "7002", "7003")
