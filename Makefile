@@ -105,7 +105,7 @@ django-test: $(VENV)/.develops
 	@$(BIN)/python -m tests.e2e.integrations.django_suite
 
 # Runs Patroni, OpenTofu, Traefik, Vault and Consul's command line on `kvstore consul` while nodes are killed, and
-# follows their guides. Then it sends COMPAT_STEPS random requests to both the gateway and a real Consul, and compares
+# runs their examples. Then it sends COMPAT_STEPS random requests to both the gateway and a real Consul, and compares
 # the responses. Missing programs are installed in .compat, with micromamba and pip.
 COMPAT_STEPS ?= 10000
 COMPAT_TESTS := tests/e2e/consul/programs
