@@ -7,7 +7,7 @@
 # PYTHON_IMAGE is the base image of all stages. The PIP_* arguments are for networks that need their own package index,
 # and only the builder stages see them. BuildKit is not required.
 # See docs/guides/production.md#a-local-cluster-in-containers.
-ARG PYTHON_IMAGE=python:3.15-slim
+ARG PYTHON_IMAGE=python:3.14-slim
 
 # -- builder: a virtual environment with kvstore and its dependencies, pinned to the versions that the tests use
 FROM ${PYTHON_IMAGE} AS builder

@@ -1,5 +1,5 @@
 # `make run` starts three local nodes, and `make help` lists the other common targets.
-# The only requirement is Python 3.15 or newer with pip, as python3 or python3.15. A virtual environment is created on
+# The only requirement is Python 3.14 or newer with pip, as python3 or python3.14. A virtual environment is created on
 # first use, with a faster build of the same Python version if deploy/choose_python.py finds one. Set PYTHON=... to
 # choose the interpreter.
 
@@ -288,18 +288,18 @@ clean:
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis .campaign
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-IS_SUPPORTED := -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null
+IS_SUPPORTED := -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null
 
 # An environment of an older Python is not replaced silently, because it can hold packages that the user installed.
 .PHONY: supported-venv
 supported-venv:
 	@[ ! -e $(VENV)/pyvenv.cfg ] || $(BIN)/python $(IS_SUPPORTED) \
-	  || { echo "$(VENV) does not have Python 3.15 or newer. Delete it, and run make again." >&2; exit 1; }
+	  || { echo "$(VENV) does not have Python 3.14 or newer. Delete it, and run make again." >&2; exit 1; }
 
 # Some systems ship venv without pip. In that case, an existing pip installs pip into the new environment.
 $(VENV)/.made: | supported-venv
-	@python="$${PYTHON:-$$(python3 $(IS_SUPPORTED) && echo python3 || echo python3.15)}"; "$$python" $(IS_SUPPORTED) \
-	  || { echo "kvstore needs Python 3.15 or newer: make PYTHON=/path/to/python3.15" >&2; exit 1; }; \
+	@python="$${PYTHON:-$$(python3.14 $(IS_SUPPORTED) && echo python3.14 || echo python3)}"; "$$python" $(IS_SUPPORTED) \
+	  || { echo "kvstore needs Python 3.14 or newer: make PYTHON=/path/to/python3.14" >&2; exit 1; }; \
 	  python="$${PYTHON:-$$("$$python" deploy/choose_python.py)}" && echo "creating $(VENV) with $$python" \
 	  && { "$$python" -m venv $(VENV) 2>/dev/null \
 	    || { "$$python" -m venv --clear --without-pip $(VENV) \

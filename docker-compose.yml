@@ -26,7 +26,7 @@ x-build: &build
   target: runtime
   args:
     # An argument without a value is taken from the environment, and stays unset if the environment does not have it.
-    PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.15-slim}
+    PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.14-slim}
     PIP_INDEX_URL:
     PIP_EXTRA_INDEX_URL:
     PIP_TRUSTED_HOST:

@@ -41,7 +41,7 @@ services:
       context: ../..
       target: runtime
       args:
-        PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.15-slim}
+        PYTHON_IMAGE: ${PYTHON_IMAGE:-python:3.14-slim}
         PIP_INDEX_URL:
         PIP_EXTRA_INDEX_URL:
         PIP_TRUSTED_HOST:

@@ -1,5 +1,5 @@
-# A fresh Debian server for tests only: it runs systemd, and has Python 3.15 and a user with ssh access and sudo.
-ARG PYTHON_IMAGE=python:3.15-slim
+# A fresh Debian server for tests only: it runs systemd, and has Python 3.14 and a user with ssh access and sudo.
+ARG PYTHON_IMAGE=python:3.14-slim
 FROM ${PYTHON_IMAGE}
 ENV container=docker
 RUN apt-get update -qq \

@@ -1,5 +1,5 @@
 # An image with Debian's Prometheus package, for tests only. It is used when the official image cannot be pulled.
-ARG PYTHON_IMAGE=python:3.15-slim
+ARG PYTHON_IMAGE=python:3.14-slim
 FROM ${PYTHON_IMAGE}
 RUN apt-get update -qq \
     && apt-get install -y -qq --no-install-recommends prometheus >/dev/null \
