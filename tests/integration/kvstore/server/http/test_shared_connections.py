@@ -162,6 +162,8 @@ async def test_request_gets_the_same_response_on_a_shared_connection(
     monkeypatch.setattr(web_protocol, "HttpRequestParser", getattr(http_parser, parser))
     async with AsyncExitStack() as stack:
         if server == "gateway":
+            # At the shutdown, aiohttp would wait for the bodies that the client has withheld.
+            monkeypatch.setattr("kvstore.tools.consul.http.server.SHUTDOWN_S", 0.1)
             port = await stack.enter_async_context(running_gateway(tmp_path))
         elif server == "copy metrics":
             port = await stack.enter_async_context(running_copy_metrics())
