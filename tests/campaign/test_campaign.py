@@ -14,6 +14,7 @@ import pytest
 from tests.campaign.results import DIRECTORY, REVISIONS_KEPT, open_results
 from tests.campaign.steps import all_steps
 from tests.support.cluster_harness import is_running, wait_until
+from tests.support.tiers import extended
 
 STEP = """
 import os, pathlib, sys, time
@@ -92,7 +93,7 @@ def checkout(tmp_path):
     checkout.release()
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+@pytest.mark.parametrize("number", [extended(signal.SIGINT), signal.SIGKILL])
 def test_interrupted_campaign_continues_with_the_unfinished_step(checkout, number):
     campaign = checkout.start_and_hold("b", "a", "b", "c")
     campaign.send_signal(number)
@@ -198,6 +199,7 @@ def test_steps_share_a_name_only_if_they_have_the_same_command():
     assert len({step.name for step in steps}) == len(steps)
 
 
+@pytest.mark.extended
 def test_simulator_campaign_fails_instead_of_hanging_if_a_worker_dies():
     program = "import os; from tests.simulation.campaign import run_campaign; run_campaign([0], 1, os._exit)"
     root = Path(__file__).parents[2]

@@ -10,7 +10,6 @@ import pytest
 from tests.disk_faults.mutants import MUTANTS
 from tests.support.repository import ROOT
 from tests.support.requirements import cannot_run, require_program
-from tests.support.tiers import extended
 
 
 def run_module(*arguments):
@@ -21,7 +20,8 @@ def run_module(*arguments):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("cases", [15, extended(60)])
+@pytest.mark.extended
+@pytest.mark.parametrize("cases", [15, 60])
 def test_stores_survive_a_sample_of_disk_faults(cases):
     run_module("tests.disk_faults", f"--sample={cases}")
 

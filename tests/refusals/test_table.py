@@ -8,11 +8,11 @@ import pytest
 
 from kvstore import errors
 from tests.refusals.coverage import omissions
-from tests.support.tiers import extended
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("marks", ["not extended", extended("extended")])
+@pytest.mark.parametrize("marks", ["not extended", "extended"])
 def test_every_row_meets_every_refusal(marks):
     """The table needs a process of its own, because virtual time replaces the clocks and sockets of all threads."""
     rows = sorted(Path(__file__).with_name("rows").glob("[a-z]*.py"))

@@ -25,6 +25,7 @@ MUTANTS = {
 }
 
 
+@pytest.mark.extended
 def test_backup_matches_a_single_point_in_time() -> None:
     run_seed(0, BUSY)
 

@@ -67,6 +67,7 @@ def run(script: Callable[[SimulatedWorld], Awaitable[None]], partitions: int = 1
     run_seed(0, replace(SITES, partitions=partitions), script=settle_and_run)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("partitions", "site", "cut_s", "promises", "round_trips_max"),
     [

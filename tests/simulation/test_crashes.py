@@ -12,7 +12,7 @@ STRIDE = 13
 
 
 @pytest.mark.parametrize(
-    "case", [case if index % 13 == 0 else extended(case) for index, case in enumerate(CASES[::STRIDE])]
+    "case", [case if index % 39 == 0 else extended(case) for index, case in enumerate(CASES[::STRIDE])]
 )
 def test_membership_change_ends_despite_a_crash(case: str) -> None:
     run_case(case)

@@ -24,6 +24,7 @@ def test_seed_gives_the_same_trace_under_any_hash_seed(seed: int) -> None:
     assert run_seed(seed).digest == digest
 
 
+@pytest.mark.extended
 def test_different_seeds_give_different_runs() -> None:
     short = SimulationOptions(duration_s=1.0)
     assert run_seed(1, short).digest != run_seed(2, short).digest

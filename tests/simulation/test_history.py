@@ -18,6 +18,7 @@ OPTIONS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", quick_first(1, range(10)))
 @pytest.mark.parametrize("name", quick_first(1, OPTIONS))
 def test_entries_and_plans_match_the_changes(name: str, seed: int) -> None:

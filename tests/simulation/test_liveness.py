@@ -43,6 +43,7 @@ PASSING = (
 )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", quick_first(1, PASSING), ids=lambda case: case[0])
 def test_majority_serves(case) -> None:
     shape, seed = case

@@ -77,6 +77,7 @@ def test_simulator_catches_mutant(name: str) -> None:
     assert catch(BY_NAME[name]) is not None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", quick_first(4, [name for name, mutant in BY_NAME.items() if mutant.script]))
 def test_scenario_of_mutant_passes_without_the_mutation(name: str) -> None:
     assert catch(replace(BY_NAME[name], patches=list), 1) is None

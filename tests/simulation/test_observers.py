@@ -51,6 +51,7 @@ async def replicas(world: SimulatedWorld) -> list[Machine]:
     return [*map(world.machine_of, world.preference_list(lock_key(NAME)))]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", quick_first(1, range(5)))
 def test_observers_that_start_between_quick_changes_skip_nothing_and_leave_nothing_behind(seed: int) -> None:
     async def script(world: SimulatedWorld) -> None:

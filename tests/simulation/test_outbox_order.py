@@ -114,7 +114,7 @@ def test_weak_delete_at_a_cut_off_site_cancels_only_the_earlier_changes() -> Non
     at_sites(script)
 
 
-@pytest.mark.parametrize("after_s", [0.0, 0.2, 1.0])
+@pytest.mark.parametrize("after_s", quick_first(1, [0.0, 0.2, 1.0]))
 def test_weak_delete_succeeds_while_a_new_partition_interrupts_a_delivery(after_s: float) -> None:
     async def script(site: Site) -> None:
         site.world.network.isolate(HERE)

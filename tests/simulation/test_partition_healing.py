@@ -94,7 +94,7 @@ def keys_of(name: object, count: int = 12) -> list[str]:
     ("nodes", "minority", "restarts"),
     [(3, (0,), False), extended(3, (0,), True), extended(5, (0,), False), extended(5, (0, 3), False)],
 )
-@pytest.mark.parametrize("repair_first", [False, True])
+@pytest.mark.parametrize("repair_first", [False, extended(True)])
 def test_each_write_that_loses_to_the_other_side_is_counted_once(
     nodes: int, minority: tuple[int, ...], restarts: bool, repair_first: bool
 ) -> None:
@@ -141,6 +141,7 @@ def test_each_write_that_loses_to_the_other_side_is_counted_once(
     run(script, nodes=nodes, anti_entropy_interval_s=1.0 if repair_first else 20.0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_promise", quick_first(1, [False, True]))
 @pytest.mark.parametrize(("loser", "winner"), [(HERE, THERE), (THERE, HERE)])
 def test_write_right_after_the_cut_is_counted(loser: int, winner: int, has_promise: bool) -> None:
@@ -160,6 +161,7 @@ def test_write_right_after_the_cut_is_counted(loser: int, winner: int, has_promi
     run(script)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("nodes", quick_first(1, [3, 5]))
 def test_ordinary_overwrites_are_not_counted(nodes: int) -> None:
     async def script(site: Partition) -> None:
@@ -205,6 +207,7 @@ def test_log_names_both_writes_without_their_values_and_says_how_many_it_left_ou
     run(script)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("new_keys", "within_s"), [(0, 1.5), pytest.param(2_500, 5.0, marks=pytest.mark.extended)])
 def test_waiting_writes_are_delivered_in_a_few_round_trips(new_keys: int, within_s: float) -> None:
     async def script(site: Partition) -> None:

@@ -20,6 +20,7 @@ from kvstore.storage.ranges import KeyRange
 from tests.simulation.clients import write_batch
 from tests.simulation.test_quotas import set_policy
 from tests.simulation.test_sites import Site, at_sites
+from tests.support.tiers import extended, quick_first
 
 
 async def increment_in_transaction(site: Site, number: int) -> None:
@@ -88,10 +89,10 @@ def write_at_returning_member(kind: str, policy: Policy, refusal: type, nodes: i
     at_sites(script, nodes=nodes)
 
 
-@pytest.mark.parametrize("kind", ["put", "batch", "transaction"])
+@pytest.mark.parametrize("kind", quick_first(1, ["put", "batch", "transaction"]))
 @pytest.mark.parametrize(
     ("policy", "refusal", "nodes"),
-    [(Policy(value_bytes_max=1), PolicyViolation, 3), (Policy(bytes_max=1), OverQuota, 5)],
+    [(Policy(value_bytes_max=1), PolicyViolation, 3), extended(Policy(bytes_max=1), OverQuota, 5)],
 )
 def test_returning_member_follows_the_change_that_it_missed(
     kind: str, policy: Policy, refusal: type, nodes: int
@@ -132,6 +133,7 @@ def test_change_is_not_in_force_while_the_absent_members_are_a_majority_of_some_
     at_sites(script, nodes=5)
 
 
+@pytest.mark.extended
 def test_strong_writes_go_on_after_a_restart_while_the_replicas_of_the_table_are_down() -> None:
     async def script(site: Site) -> None:
         topology, machines = site.world.topology, site.world.machines

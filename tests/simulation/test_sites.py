@@ -103,7 +103,7 @@ def at_sites(script: Callable[[Site], Awaitable[None]], delay_s: float = SITES.d
     run_seed(0, replace(SITES, delay_s=delay_s, **options), script=settle_and_run)
 
 
-@pytest.mark.parametrize("delay_s", [0.03, 0.075])
+@pytest.mark.parametrize("delay_s", quick_first(1, [0.03, 0.075]))
 def test_strong_requests_take_one_round_trip_from_a_site_without_the_primary(delay_s: float) -> None:
     async def script(site: Site) -> None:
         async def assert_quick(call: Awaitable[Any], expected: type) -> Any:
@@ -229,6 +229,7 @@ def test_strong_write_of_a_session_supersedes_its_deferred_write_at_another_site
     at_sites(script)
 
 
+@pytest.mark.extended
 def test_cut_off_site_counts_its_waiting_and_superseded_writes() -> None:
     async def script(site: Site) -> None:
         deferred, hinted, kept = (site.name_with_primary(1) for _ in range(3))

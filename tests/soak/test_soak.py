@@ -19,6 +19,7 @@ def run(module: str, *arguments: str, code: int = 0) -> str:
     return result.stdout
 
 
+@pytest.mark.extended
 def test_nothing_grows_quickly() -> None:
     run("virtual", "--rounds=10", "--uses=1", "--slack=40")
 

@@ -38,8 +38,8 @@ EXAMPLES = {
 
 QUICK_AREAS = {
     "file": tuple(EXAMPLES["file"]),
-    "node": ("keys", "history", "locks", "http", "tokens", "quotas", "cache-outages", "mirrors", "policy-changes"),
-    "cluster": ("outages", "quorums", "staleness", "availability"),
+    "node": ("http", "tokens", "cache-outages", "policy-changes"),
+    "cluster": ("outages", "quorums", "availability"),
     "etcd": ("keys",),
     "namespaced-file": ("keys", "locks"),
 }

@@ -58,6 +58,7 @@ def test_undefined_name_is_found_without_running_the_mutant(code: str) -> None:
         in_policy_change(code).mutated_source()
 
 
+@pytest.mark.extended
 def test_mutant_that_cannot_start_is_broken(tmp_path: Path) -> None:
     by_reason = {
         "leaves renamed undefined": in_policy_change("renamed()"),

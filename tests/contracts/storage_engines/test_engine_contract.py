@@ -19,6 +19,7 @@ from tests.support.tiers import extended
 few_examples = settings(max_examples=25)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["sqlite", extended("memory")])
 @few_examples
 @given(written=st.dictionaries(keys, states, max_size=20), displaced_by_key=st.dictionaries(keys, records, max_size=5))

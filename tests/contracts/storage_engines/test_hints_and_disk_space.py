@@ -23,6 +23,7 @@ def hint(content: bytes, *, is_only_copy: bool = False) -> Hint:
     return Hint(b"k", Record(5, 5, True, content), (1, 2), is_only_copy)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["sqlite", extended("memory")])
 @few_examples
 @given(

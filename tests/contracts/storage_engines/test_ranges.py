@@ -83,6 +83,7 @@ async def write(engine, records):
     await engine.write(StorageBatch(states))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("dead_share", "keeps_nul_bytes"),
     [extended(0.0, True), extended(1.0, True), (0.1, True), extended(0.5, False), extended(0.97, True)],

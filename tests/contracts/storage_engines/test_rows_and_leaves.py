@@ -63,6 +63,7 @@ async def test_key_listing_includes_keys_that_have_only_a_promise(directories: E
     assert found[1:] == sorted(written)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["sqlite", extended("memory")])
 @few_examples
 @given(

@@ -7,6 +7,7 @@ import pytest
 from kvstore import BadRequest, Get, Put
 
 
+@pytest.mark.quick_on("nodes")
 def test_first_bounded_read_is_current(db, key):
     db.put(key, "1")
     assert db.get(key, max_staleness=2).text == "1"

@@ -520,6 +520,7 @@ def test_every_policy_setting_survives_set_update_list_and_copy(db, address, pre
         assert settings_of(*copied.policies()) == [expected]
 
 
+@pytest.mark.extended
 def test_renewals_do_not_use_up_a_quota(db, prefix):
     size = len(prefix.encode()) + len(LARGE)
     db.set_policy(prefix, keep_for="30d", bytes_max=4 * size)

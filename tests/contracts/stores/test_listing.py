@@ -32,6 +32,7 @@ def expected_items(keys: set[str], prefix: str, options: dict[str, Any]) -> list
     return sorted(items, reverse=options["reverse"])[: options["limit"]]
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("nodes")
 def test_listings_match_a_model(db: Client, short_ttl: float, monkeypatch: pytest.MonkeyPatch) -> None:
     source = random.Random(34)

@@ -72,6 +72,7 @@ async def test_waiter_cancelled_just_as_it_is_granted_the_lock_leaks_no_grant(ad
         await wait_until_free(holder, key)
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("nodes")
 async def test_waiters_keep_their_order_when_a_wait_takes_several_requests(client, key, monkeypatch):
     elected = []

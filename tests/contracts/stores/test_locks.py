@@ -52,6 +52,7 @@ def test_semaphore_admits_as_many_holders_as_it_has_permits(db: Client, key: str
                 db.lock(key, permits=2, wait=0).acquire()
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("etcd")
 async def test_next_candidate_is_elected_when_the_lease_of_a_dead_leader_expires(
     client: AsyncClient, key: str, short_ttl: float

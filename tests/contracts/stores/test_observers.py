@@ -9,6 +9,7 @@ import pytest
 import kvstore
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("etcd")
 async def test_observer_gets_every_leader_of_racing_candidates(client, key):
     name, elected = f"{key}/../é ?%\n", []
@@ -24,6 +25,7 @@ async def test_observer_gets_every_leader_of_racing_candidates(client, key):
         assert await observer.next(30) is None
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("file")
 async def test_observer_gets_none_when_the_lease_runs_out(client, key):
     async with client.election(key).observe() as observer:

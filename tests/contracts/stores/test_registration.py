@@ -93,6 +93,7 @@ async def test_interrupted_start_leaves_no_key(
     assert (starting.cancelled(), await client.get(key)) == (is_cancelled, None)
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("nodes")
 def test_watcher_sees_the_key_of_a_killed_process_expire(db: Client, address: str, key: str) -> None:
     command = [sys.executable, "-c", PROGRAM, address, key]

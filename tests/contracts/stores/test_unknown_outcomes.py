@@ -15,7 +15,7 @@ from kvstore.cli.common.errors import ExitCode
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
 from tests.support.relay import CUT, Relay, http_error
-from tests.support.tiers import extended
+from tests.support.tiers import extended, quick_first
 
 DENIED = http_error(403, '{"message": "etcdserver: permission denied"}')
 """A response that ends the retries of a call at once, so that no test waits for a timeout."""
@@ -61,7 +61,7 @@ CALLS = {
 
 
 @pytest.mark.quick_on("nodes")
-@pytest.mark.parametrize("name", CALLS)
+@pytest.mark.parametrize("name", quick_first(6, CALLS))
 def test_call_repeated_with_the_key_of_its_error_returns_the_first_result(db, relay, key, name):
     call, is_first_result, value = CALLS[name]
     db.put(key, "1")
@@ -146,6 +146,7 @@ def test_command_repeated_with_the_key_in_its_message_is_applied_once(db, relay,
         assert "idempotency key" not in failed.err
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("nodes")
 def test_locks_are_released_after_an_outage_that_failed_an_acquire_and_a_release(db, relay, key):
     with kvstore.connect(relay.address, timeout=1.5) as client, ThreadPoolExecutor() as threads:

@@ -48,6 +48,7 @@ def test_operations_that_change_no_value_produce_no_event(db: Client, address: s
         assert next_changes(watch) == {("put", "b/last")}
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("etcd")
 def test_expiry_produces_an_event_without_a_read(db: Client, short_ttl: float) -> None:
     with db.watch("c/") as watch:

@@ -14,6 +14,7 @@ from kvstore.engines.engine import Write
 from tests.support.cluster_harness import wait_until
 from tests.support.etcd import EtcdCluster, put_with_long_lease
 from tests.support.mirrors import BOUND_S, assert_reaches, texts
+from tests.support.tiers import quick_first
 
 
 class PlugIn(Etcd):
@@ -53,7 +54,7 @@ def plug_ins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(tmp_path)
 
 
-@pytest.mark.parametrize("method", ["scan", "summarize", "all_changes"])
+@pytest.mark.parametrize("method", quick_first(1, ["scan", "summarize", "all_changes"]))
 def test_sync_waits_for_a_stream_that_lags(etcd: EtcdCluster, db: kvstore.Client, method: str, monkeypatch) -> None:
     monkeypatch.setattr(PlugIn, method, getattr(Etcd, method))
     db.put_many({"app/a": "1", "app/b": "1"})

@@ -182,6 +182,7 @@ def test_watch_resumes_inside_a_transaction_and_fails_after_compaction(etcd: Etc
     assert_position_is_lost(db.watch(after=last.id))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("fault", "recovery"), [("kill", "start"), extended("pause", "resume")])
 def test_requests_locks_and_watches_survive_the_loss_of_the_leader(
     etcd: EtcdCluster, fault: str, recovery: str
@@ -201,6 +202,7 @@ def test_requests_locks_and_watches_survive_the_loss_of_the_leader(
         assert get_existing(db, fault).text == "3"
 
 
+@pytest.mark.extended
 def test_weak_reads_succeed_and_writes_are_rejected_without_quorum(etcd: EtcdCluster, db: Client) -> None:
     db.put("k", "1")
     etcd.call("kv/range", key=to_base64("k"))

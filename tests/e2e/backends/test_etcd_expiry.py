@@ -19,6 +19,7 @@ def is_stored(etcd: EtcdCluster, key: str) -> bool:
     return "kvs" in etcd.call("kv/range", key=to_base64(key))
 
 
+@pytest.mark.extended
 def test_value_expires_although_its_lease_is_renewed(etcd: EtcdCluster, db: Client) -> None:
     db.put("k", "secret", ttl=2)
     leases = etcd.call("lease/leases")["leases"]
@@ -67,6 +68,7 @@ def test_conditions_and_atomic_operations_treat_an_expired_value_as_absent(etcd:
     assert found == dict.fromkeys(["create", "batch1", "batch2", "incr", "append", "keep"], (b"1", None))
 
 
+@pytest.mark.extended
 def test_expired_value_is_hidden_from_a_user_who_may_not_delete_it(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1, ["--bcrypt-cost=4"]) as etcd:
         version = put_with_long_lease(etcd, "app/k")
@@ -77,6 +79,7 @@ def test_expired_value_is_hidden_from_a_user_who_may_not_delete_it(tmp_path: Pat
             assert [(event.kind, event.version) for event in next_events(watch)] == [("expire", version)]
 
 
+@pytest.mark.extended
 def test_watch_reports_each_expiry_once_although_nobody_reads_the_key(
     etcd: EtcdCluster, db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -76,6 +76,7 @@ def leases(etcd: EtcdCluster) -> set[str]:
     return {each for each in ids if etcd.call("lease/timetolive", ID=each).get("grantedTTL") == str(marker_lease.TTL_S)}
 
 
+@pytest.mark.extended
 def test_write_does_not_make_etcd_read_the_prefix(etcd: EtcdCluster, db: kvstore.Client) -> None:
     fill(db, 100)
     with relayed_mirror(etcd) as (relay, mirror):
@@ -101,6 +102,7 @@ def test_mirror_stops_receiving_heavy_writes_to_other_keys(etcd: EtcdCluster, db
         assert len(relay.from_server) < 4 * revision_feed.WINDOW_BYTES
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "event", ["compaction", *(pytest.param(each, marks=pytest.mark.extended) for each in ("nothing", "restart"))]
 )

@@ -166,6 +166,7 @@ def check_history(workers: Workers, killed: set[int]) -> None:
     checker.close()
 
 
+@pytest.mark.extended
 def test_register_update_is_atomic_across_processes(workers: Workers) -> None:
     for _ in range(WORKERS):
         workers.start("change")

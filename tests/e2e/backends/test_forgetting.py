@@ -148,6 +148,7 @@ async def test_listing_does_not_read_all_free_locks(store, monkeypatch):
         assert len(scanned) == 5
 
 
+@pytest.mark.extended
 @only_on_etcd
 async def test_vote_expires_before_its_lease_which_frees_it_if_nobody_reads_it(store):
     async with store.connect() as db, asyncio.timeout(60):

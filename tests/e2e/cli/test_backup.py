@@ -196,6 +196,7 @@ def test_backup_chain_restores_into_a_cluster_of_another_size(
         assert new.get("fenced").value == b"2"
 
 
+@pytest.mark.extended
 async def test_interrupted_restore_resumes_and_handles_versions_from_a_clock_that_was_ahead(
     single_node: ClusterHarness, tmp_path: Path
 ) -> None:
@@ -259,6 +260,7 @@ def test_restore_that_fails_midway_reports_an_unknown_outcome(single_node: Clust
     assert (result.code, "may have only a part" in result.err) == (6, True), result.err
 
 
+@pytest.mark.extended
 def test_scheduled_backups_rotate_and_leave_other_files_alone(single_node: ClusterHarness, tmp_path: Path) -> None:
     cli = Cli(single_node.endpoints)
     directory = tmp_path / "backups"

@@ -67,6 +67,7 @@ def finish(copy: subprocess.Popen[bytes]) -> str:
     return stderr
 
 
+@pytest.mark.extended
 def test_keys_pass_through_files_clusters_and_backups_unchanged(
     cli: Cli, files: tuple[str, str], cluster3: ClusterHarness, tmp_path: Path
 ) -> None:

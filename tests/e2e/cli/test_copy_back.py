@@ -99,6 +99,7 @@ def add_mark(store: Source, token_file: Path, copy_id: str) -> dict[str, int]:
         return json.load(response)["marks"]["numbers"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("uses_same_id", quick_first(1, [True, False]))
 def test_marks_of_another_token_neither_stop_a_copy_nor_hide_a_loss(
     cli: Cli, secured: Source, standby: str, tmp_path: Path, uses_same_id: bool

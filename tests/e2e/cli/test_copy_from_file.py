@@ -12,6 +12,7 @@ from tests.e2e.cli.test_copy import cli, contents, write
 from tests.e2e.cli.test_copy_source import accept_flag, recommended_command
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
+from tests.support.tiers import quick_first
 
 __all__ = ["cli"]
 
@@ -21,7 +22,7 @@ def build(path: Path, *operations: Put | Delete) -> None:
     write(f"file:{path}", *operations)
 
 
-@pytest.mark.parametrize("mode", [0o600, 0o400])
+@pytest.mark.parametrize("mode", quick_first(1, [0o600, 0o400]))
 def test_source_file_with_expired_keys_stays_byte_identical(cli: Cli, tmp_path: Path, mode: int) -> None:
     seed, live = tmp_path / "seed.db", f"file:{tmp_path}/live.db"
     build(seed, Put("a", "1"), Put("z", "1"), *(Put(f"expired/{number}", "1", ttl=0.2) for number in range(3)))

@@ -46,6 +46,7 @@ def move_jobs(address: str, count: int) -> None:
     fill(address, "jobs/done/", count)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("target", quick_first(1, STORES), indirect=True)
 def test_standby_gets_a_source_that_is_above_its_limits(cli: Cli, main: Source, target: Source) -> None:
     fill(main.writable, "jobs/", 5, 100)
@@ -130,6 +131,7 @@ def test_follower_catches_up_only_after_the_quota_is_raised(main: Source, target
         assert contents(target.address) == contents(main.address)
 
 
+@pytest.mark.extended
 def test_copy_back_keeps_the_keys_that_the_standby_refused(cli: Cli, main: Source, target: Source) -> None:
     limit(target.writable, keys_max=1)
     with following(cli, main.address, target.address, "--delete") as copy:

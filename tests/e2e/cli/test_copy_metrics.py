@@ -125,6 +125,7 @@ def test_lag_grows_while_etcd_is_down(tmp_path: Path) -> None:
         copy.wait_until_current()
 
 
+@pytest.mark.extended
 def test_idle_copy_without_metrics_names_each_store_that_is_down(tmp_path: Path) -> None:
     cli = Cli([], {"XDG_STATE_HOME": str(tmp_path)})
     with (

@@ -24,6 +24,7 @@ def have_exited(pids: list[int]) -> bool:
     return not any(map(is_running, pids))
 
 
+@pytest.mark.extended
 def test_dev_starts_prints_usage_examples_and_keeps_data_across_restarts(dev: Dev) -> None:
     dev.start()
     nodes = dev.nodes()

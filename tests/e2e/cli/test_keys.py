@@ -201,6 +201,7 @@ def test_closed_output_pipe_exits_141_without_a_traceback(cli: Cli) -> None:
     assert (process.returncode, err) == (141, b"")
 
 
+@pytest.mark.extended
 def test_paused_node_is_bypassed_and_as_the_only_endpoint_gives_an_unknown_outcome(
     cluster3: ClusterHarness, cli: Cli
 ) -> None:

@@ -43,6 +43,7 @@ def stale_reads(choice):
     return sum(point["stale"] for point in choice["staleness"])
 
 
+@pytest.mark.extended
 def test_choices_differ_between_distant_nodes_found_from_one_endpoint(tmp_path):
     with ProxiedCluster(tmp_path) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as client:
         client.put("load/mine", "kept")

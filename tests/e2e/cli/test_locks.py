@@ -147,6 +147,7 @@ def test_locks_are_listed_by_prefix(cli: Cli, name: str) -> None:
     assert len(table) == 3
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("file")
 def test_waiter_acquires_the_lock_when_the_lease_expires(cli: Cli, name: str) -> None:
     first = cli("lock", "acquire", name, "--ttl", "1s").json()
@@ -273,6 +274,7 @@ def test_run_does_not_start_the_command_while_the_lock_is_held(cli: Cli, name: s
     assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("nodes")
 def test_run_renews_the_lease_while_the_command_runs(cli: Cli, name: str, runs: Runs) -> None:
     run = runs.start(
@@ -343,6 +345,7 @@ def _pause(run: subprocess.Popen[bytes]) -> None:
         run.send_signal(signal.SIGCONT)
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("nodes")
 def test_losing_the_lock_kills_the_command_and_its_descendants(cli: Cli, name: str, runs: Runs) -> None:
     ignores_sigterm = Path(runs.path("stubborn.sh"))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 import kvstore
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.tools.backup.file import BackupHeader, BackupWriter
@@ -24,6 +26,7 @@ def test_restore_names_a_member_that_is_down(tmp_path: Path) -> None:
     assert (result.code, "members that are down: n3;" in result.err) == (0, True), result.err
 
 
+@pytest.mark.extended
 def test_corrupt_page_is_reported_as_soon_as_a_request_has_met_it(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 2, replicas=2) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as client:
         client.batch([kvstore.Put(f"k{number}", f"value {number};" * 50) for number in range(100)])

@@ -74,7 +74,7 @@ def assert_private(top: Path) -> None:
         "kvstore --file 'new #1?.db' put a 1",
         extended("ln -s target.db link.db && kvstore --file link.db put a 1"),
         extended("umask 277 && kvstore --file new.db put a 1"),
-        "kvstore export new/keys",
+        extended("kvstore export new/keys"),
         "kvstore export keys.jsonl",
         extended("kvstore export keys.jsonl.gz"),
         extended("kvstore get app/a --file value"),

@@ -31,6 +31,7 @@ def assert_stopped(result: CommandResult) -> None:
     assert (result.code, "Target promoted" in result.err) == (4, True), result.err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("target", quick_first(1, [*STORES, "cluster"]), indirect=True)
 def test_every_copy_stops_until_the_store_is_demoted(cli: Cli, main: Source, target: Source, tmp_path: Path) -> None:
     backup = f"{tmp_path}/old.kvbackup"

@@ -94,6 +94,7 @@ def test_refused_rollback_gives_advice_that_keeps_the_history(tmp_path: Path) ->
         assert Cli([store])("rollback", "--prefix=a/", *message.split()[-2:], "--yes").json()["restored"] == 1
 
 
+@pytest.mark.extended
 def test_majority_can_raise_remove_and_lower_a_quota(tmp_path: Path, caplog) -> None:
     with ClusterHarness(tmp_path) as cluster, kvstore.connect(cluster.url("n1"), timeout=60, routing=False) as client:
         client.set_policy("a/", keys_max=1, keep_versions=2)

@@ -54,6 +54,7 @@ def cli_with(token: str, *endpoints: str) -> Cli:
     return Cli(endpoints, {"KVSTORE_TOKEN": token, "KVSTORE_TOKEN_FILE": ""})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("endpoints", quick_first(1, ["one", "all", "one is down"]))
 def test_prefix_delete_waits_between_its_pages(nodes: ClusterHarness, admin: kvstore.Client, endpoints: str) -> None:
     admin.put_many({f"scratch/{number}": "v" for number in range(50)})

@@ -51,6 +51,7 @@ def test_status_and_replicas_show_which_nodes_are_up_and_down(cluster: ClusterHa
     assert versions == {"n1": version, "n2": version, "n3": "unreachable"}
 
 
+@pytest.mark.extended
 def test_status_shows_members_that_only_their_peers_reach_as_alive(tmp_path: Path) -> None:
     """As through a port-forward, the client reaches one node, and none of the addresses that the members advertise."""
     cluster = ClusterHarness(tmp_path)
@@ -118,6 +119,7 @@ def test_status_and_metrics_name_a_broken_link_until_it_is_repaired(tmp_path: Pa
         wait_for_links()
 
 
+@pytest.mark.extended
 def test_status_does_not_call_a_cut_off_member_down_while_it_responds(tmp_path: Path) -> None:
     with ProxiedCluster(tmp_path) as cluster:
         cli = Cli(cluster.endpoints)
@@ -133,6 +135,7 @@ def test_status_does_not_call_a_cut_off_member_down_while_it_responds(tmp_path: 
         wait_until(lambda: "n1 is down: its heartbeats" in cli("status").err, "n1 to be listed as down")
 
 
+@pytest.mark.extended
 def test_commands_exit_8_when_all_nodes_are_down(cluster: ClusterHarness) -> None:
     for name in cluster.names:
         cluster.kill(name)
@@ -140,6 +143,7 @@ def test_commands_exit_8_when_all_nodes_are_down(cluster: ClusterHarness) -> Non
     assert [cli(*command).code for command in (("status",), ("replicas", "k"), ("list",), ("put", "k", "v"))] == [8] * 4
 
 
+@pytest.mark.extended
 def test_write_exits_5_without_quorum_and_6_when_the_node_does_not_respond(cluster: ClusterHarness) -> None:
     via_n1 = Cli([cluster.url("n1")])
     assert via_n1("put", "k", "before").code == 0

@@ -46,6 +46,7 @@ def wait_for(cli: Cli, *problems: str) -> None:
     wait_until(lambda: listed(cli) >= set(problems), f"{problems} to be listed", interval_s=0.3)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", ["kill", pytest.param("pause", marks=pytest.mark.extended)])
 def test_problems_of_another_node_are_listed_while_a_member_is_away(cluster: ClusterHarness, fault: str) -> None:
     n1, n2 = at(cluster, "n1"), at(cluster, "n2")

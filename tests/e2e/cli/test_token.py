@@ -114,6 +114,7 @@ def test_access_token_is_not_used_as_a_lock_token(cli: Cli) -> None:
     assert cli("lock", "release", "apart", KVSTORE_LOCK_TOKEN=token).code == 0
 
 
+@pytest.mark.extended
 def test_lock_run_passes_on_the_access_token_and_kills_the_command_once_it_is_revoked(cli: Cli, tmp_path: Path) -> None:
     (file := tmp_path / "job.token").write_text(create_token(cli, "job", "lock", "admin"))
     script = f"{shlex.join(kvstore_command('token', 'revoke', 'job'))} && exec sleep 60"

@@ -121,6 +121,7 @@ def test_invalid_requests_are_rejected(client: kvstore.Client) -> None:
 # -- nodes that fail -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_writes_continue_while_a_node_is_killed(
     cluster3: ClusterHarness, clients: dict[str, Client], client: kvstore.Client
 ) -> None:
@@ -244,6 +245,7 @@ def test_strong_requests_fail_without_quorum_and_eventual_ones_succeed(
 # -- locks, votes, elections ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_waiters_acquire_the_lock_in_order_when_it_is_released(cluster3: ClusterHarness) -> None:
     async with kvstore.connect_async(cluster3.endpoints) as client:
         order: list[str] = []
@@ -349,6 +351,7 @@ async def test_fenced_read_locks_out_the_previous_holder(cluster3: ClusterHarnes
                 await client.get("read first", fence=lock, consistency="weak")
 
 
+@pytest.mark.extended
 def test_paused_holder_is_fenced_off_and_gets_lock_lost(cluster3: ClusterHarness, client: kvstore.Client) -> None:
     process = subprocess.Popen(
         [sys.executable, "-c", PAUSED_HOLDER_SCRIPT, *cluster3.endpoints],

@@ -23,6 +23,7 @@ from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
 from tests.support.relay import Relay
 from tests.support.scripted_node import reserve_unreachable_url
+from tests.support.tiers import quick_first
 
 TOKEN = "the-root-token-of-these-tests"
 LONG_TIMEOUT_S = 3_600
@@ -172,6 +173,7 @@ def run_command(node, endpoints, *arguments):
 # -- slow name servers -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("async")
 async def test_calls_pass_over_a_name_that_does_not_resolve(connect, node, names):
     await each_call_on_a_new_client(connect, ["http://slow.test:7001", node.url])
@@ -185,7 +187,7 @@ async def test_unused_name_does_not_stall_calls_and_is_looked_up_once(connect, n
     assert names.asked.count("slow.test") == 1
 
 
-@pytest.mark.parametrize("call", [write, read, lock, watch])
+@pytest.mark.parametrize("call", quick_first(1, [write, read, lock, watch]))
 async def test_timeout_ends_a_lookup(connect, names, call):
     async with connect("http://slow.test:7001", timeout=0.2) as client:
         with pytest.raises(kvstore.NoNodeReachable, match=r"timeout while resolving the host name 'slow\.test'"):
@@ -197,6 +199,7 @@ async def test_ip_address_needs_no_lookup(connect, node, names):
     assert names.asked == []
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("sync")
 @pytest.mark.parametrize("fault", ["slow", "failing"])
 async def test_last_addresses_are_used_while_the_name_server_is_out(connect, node, names, ports, fault):
@@ -238,6 +241,7 @@ def test_command_passes_over_a_slow_name_and_exits(node):
 # -- several addresses of one name -----------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("follows", [False, pytest.param(True, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("scheme", ["http", pytest.param("https", marks=pytest.mark.extended)])
 async def test_calls_pass_over_an_address_that_accepts_and_hangs(connect, node, names, ports, scheme, follows):
@@ -246,6 +250,7 @@ async def test_calls_pass_over_an_address_that_accepts_and_hangs(connect, node, 
         await each_call_on_a_new_client(connect, f"{scheme}://store.test:{ports.base}", follow_members=follows)
 
 
+@pytest.mark.extended
 async def test_calls_leave_an_address_that_hangs_after_it_has_worked(connect, node, names, ports):
     with behind_one_name(node.address, ports) as relays:
         async with connect(f"https://store.test:{ports.base}") as client:
@@ -322,6 +327,7 @@ def test_command_reaches_distant_nodes(node):
         assert run_command(node, urls, "incr", "from-afar", "--timeout=1m").strip() == b"1"
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("sync")
 @pytest.mark.parametrize("call", [write, read, lock, watch])
 async def test_node_that_drops_packets_does_not_hold_up_the_retries_at_another(connect, node, ports, call):

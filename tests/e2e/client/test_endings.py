@@ -133,12 +133,14 @@ def programs(request: pytest.FixtureRequest, store: str, tmp_path: Path) -> Prog
     return Programs(sys.executable, address, tmp_path)
 
 
+@pytest.mark.extended
 @cases(SYNC_RELEASING, "client_thread")
 def test_closing_releases_all_leases(programs: Programs, situation: str) -> None:
     programs.run_cleanly("sync_closing.py", situation)
     assert programs.remaining_leases() == []
 
 
+@pytest.mark.extended
 @cases(SYNC_EXPIRING, "frozen_daemon_threads")
 def test_closing_too_late_for_a_release_neither_hangs_nor_fails(programs: Programs, situation: str) -> None:
     programs.run_cleanly("sync_closing.py", situation)

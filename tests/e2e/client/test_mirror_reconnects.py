@@ -59,6 +59,7 @@ def listed(client: kvstore.Client, prefix: str) -> dict[str, str | None]:
     return {entry.key: entry.text for entry in client.list(prefix, values=True)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("view", quick_first(1, ["whole prefix", "namespace", "restricted token"]))
 def test_only_changes_are_transferred(cluster: ClusterHarness, db: kvstore.Client, relay: Relay, view: str) -> None:
     def change() -> None:

@@ -45,6 +45,7 @@ SITUATIONS = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("situation", quick_first(1, SITUATIONS))
 def test_child_of_a_fork(situation: str, tmp_path: Path) -> None:
     command = [sys.executable, Path(__file__).with_name("forking_process.py"), situation]

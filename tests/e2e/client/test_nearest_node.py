@@ -96,6 +96,7 @@ def cut_off(cluster: ProxiedCluster) -> Iterator[None]:
             wait_all_alive(clients)
 
 
+@pytest.mark.extended
 @pytest.mark.quick_on("sync")
 def test_all_requests_go_to_the_nearest_node_although_it_is_listed_last(cluster, relays, connect) -> None:
     caller = connect(relays[0].address, relays[1].address, cluster.url("n1"))

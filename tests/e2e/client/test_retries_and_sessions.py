@@ -43,6 +43,7 @@ def relay(cluster: ProxiedCluster) -> Iterator[Relay]:
         yield relay
 
 
+@pytest.mark.extended
 async def test_retry_with_the_idempotency_key_resolves_an_unknown_outcome(
     cluster: ProxiedCluster, relay: Relay
 ) -> None:

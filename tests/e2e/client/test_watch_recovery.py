@@ -204,6 +204,7 @@ def test_read_of_an_absent_key_at_a_version_the_store_never_had_raises_version_l
         assert (error.value.code, error.value.status in (None, 503)) == ("version-lost", True)
 
 
+@pytest.mark.extended
 def test_watch_mirror_and_session_notice_a_restore_from_backup_at_the_same_address(tmp_path: Path) -> None:
     mirror = {}
     backup = str(tmp_path / "backup")

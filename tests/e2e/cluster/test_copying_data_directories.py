@@ -93,6 +93,7 @@ def assert_refused_unchanged(cluster: ClusterHarness, name: str, advice: str) ->
     assert read_data_files(cluster.data(name)) == before
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.extended)])
 def test_log_of_the_first_pass_is_refused_until_it_is_removed(tmp_path: Path, nodes: int) -> None:
     with ClusterHarness(tmp_path, nodes) as cluster:

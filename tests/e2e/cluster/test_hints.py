@@ -23,6 +23,7 @@ def wait_down(client: Client, *names: str) -> None:
     wait_until(lambda: {client.states()[name] for name in names} == {"down"}, f"{names} to be seen as down")
 
 
+@pytest.mark.extended
 def test_hints_survive_a_crash_of_their_node_and_are_delivered(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster:
         clients = {name: Client(cluster.http_address(name)) for name in cluster.names}

@@ -228,6 +228,7 @@ def test_listings_succeed_while_one_node_is_paused_or_down(
     assert list_keys(clients["n3"], "survive/") == keys[2:]
 
 
+@pytest.mark.extended
 def test_strong_listings_and_reads_never_go_back_after_a_weak_write_to_a_minority(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:

@@ -14,6 +14,7 @@ from tests.support.lock_waiters import LockClients, lock_managers_of, until
 from tests.support.tiers import quick_first
 
 
+@pytest.mark.extended
 async def test_lock_is_granted_to_waiters_in_request_order(cluster3: ClusterHarness) -> None:
     async with LockClients(cluster3) as locks:
         held = await locks.acquire("n1", "order", "holder")
@@ -69,6 +70,7 @@ async def test_wait_timeout_returns_409_with_the_holder(cluster3: ClusterHarness
         await locks.wait_for_waiters("n3", "timeout", 0)
 
 
+@pytest.mark.extended
 async def test_waiter_gets_the_lock_only_after_the_lease_expires(cluster3: ClusterHarness) -> None:
     async with LockClients(cluster3) as locks:
         started = time.monotonic()
@@ -81,6 +83,7 @@ async def test_waiter_gets_the_lock_only_after_the_lease_expires(cluster3: Clust
         assert await locks.release("n3", "lease", first["token"]) == 410
 
 
+@pytest.mark.extended
 async def test_lease_expires_even_without_waiters(cluster3: ClusterHarness) -> None:
     async with LockClients(cluster3) as locks, aiohttp.ClientSession() as session:
         await locks.acquire("n1", "forgotten", "dies", ttl="1s")
@@ -119,6 +122,7 @@ async def test_a_thousand_waiters_can_queue_without_disk_writes(cluster3: Cluste
         assert len(set(locks.granted)) == len(locks.granted)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("wait_first", quick_first(1, [True, False]))
 async def test_queue_keeps_its_order_when_the_lock_manager_crashes(cluster3: ClusterHarness, wait_first: bool) -> None:
     lock = f"queue/{wait_first}"

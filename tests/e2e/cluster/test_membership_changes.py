@@ -126,6 +126,7 @@ def test_membership_change_survives_ctrl_c_and_node_crashes_until_it_is_aborted(
         assert read_values(cluster, "n4") == VALUES
 
 
+@pytest.mark.extended
 def test_node_keeps_client_connections_open_only_while_it_is_a_member(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1, replicas=1) as cluster, closing(Client(cluster.http_address(cluster.add()))) as n2:
         cli = Cli([cluster.url("n1")])
@@ -144,6 +145,7 @@ def test_node_keeps_client_connections_open_only_while_it_is_a_member(tmp_path: 
         assert outcomes() == {(503, "close")}
 
 
+@pytest.mark.extended
 def test_replace_a_node_change_an_address_and_recover_from_a_lost_majority(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster:
         cli = Cli(cluster.endpoints)
@@ -219,6 +221,7 @@ def through_a_proxy(cluster: ClusterHarness, at_commit: Callable[[], str | None]
             proxy.shutdown()
 
 
+@pytest.mark.extended
 def test_commit_is_applied_once_when_its_request_and_then_its_response_are_lost(tmp_path: Path) -> None:
     losses = ["request", "response"]
     with (

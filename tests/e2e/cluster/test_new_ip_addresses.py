@@ -118,6 +118,7 @@ def test_member_moves_again_while_a_clone_takes_its_last_address(tmp_path: Path)
         assert cluster.put_status("n1") == 200
 
 
+@pytest.mark.extended
 def test_member_that_a_peer_cannot_find_is_not_ready_until_the_dns_entry_expires(tmp_path: Path) -> None:
     address = BEHIND_NAT
     with NamedCluster(tmp_path) as cluster:
@@ -141,6 +142,7 @@ def test_restarted_member_does_not_wait_for_a_member_that_is_down(tmp_path: Path
         cluster.wait_ready("n3")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("old", "has_tls", "is_paused"),
     [

@@ -145,6 +145,7 @@ def test_new_nodes_wait_for_a_member_with_another_secret(tmp_path: Path) -> None
 # -- an edited member list -----------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("before", "after", "old"),
     [(1, 3, ()), extended(1, 2, ()), extended(2, 3, ()), extended(3, 7, ()), extended(1, 3, ("n1",))],
@@ -167,6 +168,7 @@ def test_new_nodes_in_a_longer_member_list_wait_and_can_join(
         assert until_ok(lambda: nodes.get(added[-1])).body == b"old"
 
 
+@pytest.mark.extended
 def test_new_nodes_keep_waiting_after_a_restart_until_their_informant_has_no_cluster(tmp_path: Path) -> None:
     with running(tmp_path) as nodes:
         nodes.found("n1", listed=1)
@@ -268,6 +270,7 @@ def test_founders_on_new_disks_give_way_to_the_members_that_joined_later(tmp_pat
         assert 404 not in {nodes.get(name).status for name in founders}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("old", [(), extended(("n2", "n3"))])
 def test_first_node_on_a_new_disk_stops_when_its_old_peers_reach_it(tmp_path: Path, old: tuple[str, ...]) -> None:
     with running(tmp_path, old=old) as nodes:
@@ -334,6 +337,7 @@ def test_node_with_another_secret_cannot_stop_a_node_without_data(tmp_path: Path
 # -- two clusters with data ----------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("listed", [3, extended(1)])
 def test_two_clusters_report_each_other_and_keep_their_data(tmp_path: Path, listed: int) -> None:
     with running(tmp_path) as nodes:

@@ -33,6 +33,7 @@ def n1_alone(cluster3: ClusterHarness, clients: dict[str, Client]) -> Iterator[C
     wait_all_alive(clients)
 
 
+@pytest.mark.extended
 def test_strong_requests_fail_immediately_without_a_majority(cluster3: ClusterHarness, n1_alone: Client) -> None:
     written = n1_alone.put("alone/0", b"refused")
     assert written.status == 503
@@ -62,6 +63,7 @@ def test_weak_and_eventual_requests_succeed_without_a_majority(n1_alone: Client,
     assert len(n1_alone.page(prefix="alone/", consistency=level).json()["keys"]) == 13
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("paused", quick_first(1, ["n1", "n2", "n3"]))
 def test_one_paused_node_blocks_no_write(cluster3: ClusterHarness, clients: dict[str, Client], paused: str) -> None:
     others = cluster3.others(paused)

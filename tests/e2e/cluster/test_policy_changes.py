@@ -22,6 +22,7 @@ def wait_until_down(cluster: ClusterHarness, name: str) -> None:
     wait_until(lambda: all(map(is_down, cluster.others(name))), f"{name} to be down")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("nodes", [3, pytest.param(5, marks=pytest.mark.extended)])
 def test_write_that_waits_at_a_paused_member_follows_the_change_that_it_missed(tmp_path: Path, nodes: int) -> None:
     with ClusterHarness(tmp_path, nodes) as cluster, closing(Client(cluster.http_address("n3"))) as client:

@@ -51,6 +51,7 @@ def starved(cluster: ClusterHarness, name: str) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.extended
 def test_hung_disk_blocks_no_key_and_is_named_everywhere(cluster):
     with clients_for(cluster) as clients, kvstore.connect(cluster.endpoints, timeout=30, routing=False) as application:
         n1, n2 = clients["n1"], clients["n2"]

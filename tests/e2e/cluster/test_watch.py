@@ -74,6 +74,7 @@ def test_watches_do_not_count_towards_connection_or_request_limits(cluster: Prox
             assert db.put(f"many/{number}/key", "").version == next(events)["version"]
 
 
+@pytest.mark.extended
 def test_slow_reader_gets_a_reset_event_and_then_later_events(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     def is_dropped() -> bool:
         db.put("slow/large", b"\1" * 500_000)
@@ -183,6 +184,7 @@ def test_example_page_shows_changes_under_a_prefix(cluster: ProxiedCluster, db: 
             assert ["<b>é</b>"] in tables
 
 
+@pytest.mark.extended
 def test_an_event_source_is_told_to_retry_while_its_node_has_no_quorum(
     cluster: ProxiedCluster, db: kvstore.Client
 ) -> None:
@@ -209,6 +211,7 @@ def test_an_event_source_is_told_to_retry_while_its_node_has_no_quorum(
         assert b"event: alive\n" in stream
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("number", "script"),
     [(signal.SIGTERM, "sleep 600 & echo started; wait"), extended(signal.SIGKILL, "echo started; exec sleep 600")],

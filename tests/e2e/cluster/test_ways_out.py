@@ -146,6 +146,7 @@ def follow_advice(cli: Cli) -> None:
             assert result.code == 0 or re.search("is not needed|Preview out of date", result.err), result.err
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("fates", list(cells()))
 def test_cluster_serves_or_status_names_a_command_that_makes_it_serve(tmp_path: Path, fates) -> None:

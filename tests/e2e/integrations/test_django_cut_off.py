@@ -14,6 +14,7 @@ from tests.support.cut_off_site import FAULTS, cut_off_n1, sites_with_offline_to
 from tests.support.tiers import quick_first
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fault", quick_first(1, FAULTS))
 def test_only_atomic_calls_and_logouts_need_a_quorum(tmp_path: Path, fault: str) -> None:
     if not settings.configured:

@@ -67,6 +67,7 @@ def site(address, tmp_path, monkeypatch):
         yield site
 
 
+@pytest.mark.extended
 async def test_an_idle_worker_repairs_only_the_entries_whose_writes_it_skipped(site):
     kept = dict.fromkeys(["lock", "other", "axes-1", "rl:1", "throttle_1", "django.contrib.sessions.cache1"], 3)
     outdated = dict.fromkeys(["set", "shortened", "0", "1999"], "old")
@@ -86,6 +87,7 @@ async def test_an_idle_worker_repairs_only_the_entries_whose_writes_it_skipped(s
     assert site.other_host.get_many(kept | outdated) == kept
 
 
+@pytest.mark.extended
 def test_another_worker_never_uses_an_outdated_entry_and_keeps_its_own_writes(site):
     keys = ["get", "set", "add", "incr", "touch", "incr_version"]
     site.other_host.set_many(dict.fromkeys(keys, 1))
@@ -127,6 +129,7 @@ def test_a_slow_repair_keeps_a_newer_value(site, delayed_request):
     assert site.other_host.get("k") == "newer"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("other_call", quick_first(1, [None, "add", "incr"]))
 def test_an_add_whose_response_is_lost_is_undone_unless_another_caller_uses_the_entry(site, other_call):
     if other_call == "add":
@@ -141,6 +144,7 @@ def test_an_add_whose_response_is_lost_is_undone_unless_another_caller_uses_the_
     assert site.other_host.get("lock") == {"add": 1, "incr": 2}.get(other_call)
 
 
+@pytest.mark.extended
 def test_writes_that_the_journal_cannot_take_are_repaired_from_a_bounded_memory(site, caplog):
     site.directory.rmdir()
     site.directory.touch()
@@ -174,6 +178,7 @@ def run_job(code, directory, **locations):
     return done.stdout.strip(), done.stderr
 
 
+@pytest.mark.extended
 def test_a_job_warns_of_its_skipped_writes_and_they_are_repaired_at_a_new_address(site, address, tmp_path):
     other_host = KvstoreCache(address, {"KEY_PREFIX": tmp_path.name})
     other_host.set("k", "old", None)

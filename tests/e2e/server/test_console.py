@@ -202,6 +202,7 @@ def test_editing_changes_only_what_the_user_changed(page: Page, cluster: Proxied
         assert stored(cluster, key).body == value + added
 
 
+@pytest.mark.extended
 def test_conflict_keeps_the_stored_value_and_the_text_of_the_user(page: Page, cluster: ProxiedCluster) -> None:
     put(cluster, "edit/shared", b"1")
     sign_in(page)
@@ -597,6 +598,7 @@ def test_placement_page_follows_a_join_on_a_cluster_without_tokens(browser: Brow
         expect(page.locator(".strip").last.locator(".first")).to_have_count(32)
 
 
+@pytest.mark.extended
 def test_usage_page_draws_folders_opens_them_and_names_a_member_that_is_down(
     page: Page, cluster: ProxiedCluster
 ) -> None:

@@ -75,6 +75,7 @@ def test_versions_that_a_transaction_creates_count_towards_its_limits(node: Clus
     assert call(node, "GET", "/v1/kv/log").status == 404
 
 
+@pytest.mark.extended
 def test_a_retry_gets_the_first_response_although_the_values_have_grown(node: ClusterHarness) -> None:
     operations = [{"op": "incr", "key": "count"}, *[{"op": "get", "key": "grows"}] * 5]
     first = call(node, "POST", "/v1/txn", operations, Idempotency_Key="first")

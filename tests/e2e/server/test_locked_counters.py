@@ -83,6 +83,7 @@ def hold_back(relay: Relay, matches: Callable[[bytes], bool]) -> tuple[threading
     return has_arrived, may_pass
 
 
+@pytest.mark.extended
 def test_write_of_a_paused_holder_is_fenced_and_counting_survives_a_killed_node(counters: Counters) -> None:
     """The stale write arrives between the next holder's read and write, so only a fenced read can shut it out."""
     cluster = counters.cluster
@@ -107,6 +108,7 @@ def test_write_of_a_paused_holder_is_fenced_and_counting_survives_a_killed_node(
     counters.assert_counted_to(15, paused, successor, third)
 
 
+@pytest.mark.extended
 def test_write_whose_response_was_lost_counts_once_although_the_lock_has_changed_hands(counters: Counters) -> None:
     """The holder sees a proxy's 502 for an applied write, and its retry arrives only after a later holder's writes."""
     cluster = counters.cluster

@@ -83,6 +83,7 @@ def full_session() -> str:
     return str(session)
 
 
+@pytest.mark.extended
 def test_operator_is_told_that_the_root_token_still_works(node: IsolatedNode) -> None:
     response = node.call("POST", "/v1/cluster/recover", b"{}", JSON)
     assert response.status == 503

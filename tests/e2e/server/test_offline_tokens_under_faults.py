@@ -45,6 +45,7 @@ def has_table_expired(cluster: ProxiedCluster) -> bool:
     return "tokens" in (cluster.unready_reason("n3") or "")
 
 
+@pytest.mark.extended
 def test_node_that_restarts_without_a_majority_accepts_only_offline_tokens(cluster: ProxiedCluster) -> None:
     plain = create_token(cluster, "plain")
     site = create_token(cluster, "site", offline="1h")

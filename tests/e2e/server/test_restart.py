@@ -157,6 +157,7 @@ class BusyClients:
             self.outcomes[str(response.status)] += 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", quick_first(1, ["n1", "n2", "n3"]))
 def test_graceful_shutdown_never_sends_a_partial_response(cluster3: ClusterHarness, name: str) -> None:
     load = BusyClients(cluster3.http_address(name), 16)

@@ -15,6 +15,7 @@ import pytest
 from kvstore.tls.authority import Authority
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until
 from tests.support.http_client import Client
+from tests.support.tiers import extended
 from tests.support.tls_cluster import dial, enable_tls, wait_for_log
 
 REJECTED = "cannot load the new certificates"
@@ -48,6 +49,7 @@ def served_certificate(node: ClusterHarness) -> bytes | None:
         return connection.getpeercert(binary_form=True)
 
 
+@pytest.mark.extended
 def test_broken_certificates_are_reported_at_each_signal_and_renewed_ones_are_loaded(
     node: ClusterHarness, ca: Authority
 ) -> None:
@@ -67,6 +69,7 @@ def test_broken_certificates_are_reported_at_each_signal_and_renewed_ones_are_lo
     wait_until(lambda: served_certificate(node) == renewed, "the renewed certificate")
 
 
+@pytest.mark.extended
 def test_audit_log_is_reopened_without_a_request_and_kept_if_that_fails(node: ClusterHarness, tmp_path: Path) -> None:
     path = tmp_path / "audit"
     put(node, "first")
@@ -90,7 +93,7 @@ def ignores_sighup(pid: int) -> bool:
     return bool(int(fields["SigIgn"], 16) >> (signal.SIGHUP - 1) & 1)
 
 
-@pytest.mark.parametrize("launcher", [(), ("nohup",)], ids=["plain", "nohup"])
+@pytest.mark.parametrize("launcher", [(), extended(("nohup",))], ids=["plain", "nohup"])
 def test_node_without_such_files_survives_signals_from_its_start_to_its_exit(
     tmp_path: Path, launcher: tuple[str, ...]
 ) -> None:

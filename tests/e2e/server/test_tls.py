@@ -271,6 +271,7 @@ def test_connection_is_closed_when_its_client_certificate_expires(node: ClusterH
             assert connection.recv(1) == b""
 
 
+@pytest.mark.extended
 def test_invalid_new_certificate_is_logged_and_a_valid_one_is_loaded(node: ClusterHarness, ca: Authority) -> None:
     expiry = 'tls_certificate_expiry_timestamp_seconds{port="http"}'
     before = metric(node, expiry)

@@ -89,6 +89,7 @@ def test_root_token_is_reloaded_when_its_file_changes(cluster: ProxiedCluster) -
             assert call_with_token(cluster, name, new, "GET", WEAK_READ_PATH).status == 404
 
 
+@pytest.mark.extended
 def test_partitioned_node_rejects_tokens_that_it_cannot_verify(cluster: ProxiedCluster) -> None:
     token = create_token(cluster, "revoked")
     assert call_with_token(cluster, "n3", token, "GET", WEAK_READ_PATH).status == 404

@@ -21,6 +21,7 @@ from tests.e2e.verify.campaign import SilentProgress
 from tests.e2e.verify.faulty_node import STALE_ROUTES, FaultyNode
 from tests.support.cli_runner import Cli, CommandResult
 from tests.support.cluster_harness import ClusterHarness
+from tests.support.tiers import extended
 
 pytestmark = pytest.mark.cluster
 
@@ -67,6 +68,7 @@ async def findings_for(node: ClusterHarness, bug: str, workload: str, directory:
             return judge(load.history()).findings
 
 
+@pytest.mark.extended
 def test_violation_is_reported_with_its_history_and_timeline(node: ClusterHarness, tmp_path: Path) -> None:
     """The first write is lost, so a run of any length has a violation."""
     with FaultyNode(node.url("n1"), "lost-element") as faulty:
@@ -89,8 +91,8 @@ def test_violation_is_reported_with_its_history_and_timeline(node: ClusterHarnes
         ("two-holders", "lock", "lock"),
         ("double-count", "counter", "counter"),
         ("lost-append", "weak-changes", "set"),
-        ("frozen-mirror", "mirror", "mirror"),
-        ("stale-listing", "quorums", "quorums"),
+        extended("frozen-mirror", "mirror", "mirror"),
+        extended("stale-listing", "quorums", "quorums"),
     ],
 )
 async def test_each_injected_bug_fails_its_check(
@@ -157,6 +159,7 @@ def test_correct_node_is_valid_and_the_run_deletes_its_keys(node: ClusterHarness
     assert any("votes" in line for line in report["told"])
 
 
+@pytest.mark.extended
 def test_keep_option_keeps_the_keys(node: ClusterHarness, tmp_path: Path) -> None:
     result = verify(node.url("n1"), tmp_path, "register", "1s", "--keep")
     listed = Cli(node.endpoints)("list", f"verify/{result.json()['run']}/", "-o", "json").json()

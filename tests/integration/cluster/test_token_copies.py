@@ -19,6 +19,7 @@ from kvstore.cluster.tokens.copies import SAVED_TOKENS
 from kvstore.cluster.tokens.lease import TokenLease
 from kvstore.cluster.tokens.register import TokenRegister
 from tests.support.in_process_cluster import Cluster, Delivery, Node, form_cluster, until
+from tests.support.tiers import quick_first
 from tests.support.virtual_time import VirtualClock
 
 
@@ -70,7 +71,7 @@ async def five_members() -> Members:
     return members
 
 
-@pytest.mark.parametrize("stopped", [*combinations(range(5), 2)], ids=str)
+@pytest.mark.parametrize("stopped", quick_first(3, combinations(range(5), 2)), ids=str)
 async def test_any_three_members_confirm_a_change_that_was_just_acknowledged(stopped: tuple[int, int]) -> None:
     members = await five_members()
     running = sorted({*range(5)} - {*stopped})

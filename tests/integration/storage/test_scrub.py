@@ -29,6 +29,7 @@ from tests.integration.storage.database_files import (
     write_database,
 )
 from tests.integration.storage.sample_states import KEY, KEY_COUNT, STATES, VICTIM, key_of, state_of
+from tests.support.tiers import quick_first
 
 ROWS = {key: row for row, key in enumerate(sorted(STATES), 1)}
 """The rowid of each key. The state journal writes rows in key order."""
@@ -253,7 +254,7 @@ HASH_INDEXES = ("records_by_place", "records_to_purge")
 
 @pytest.mark.parametrize(
     "stale_indexes",
-    [("records_by_place",), ("records_to_purge",), ()],
+    quick_first(1, [("records_by_place",), ("records_to_purge",), ()]),
     ids=["hash index", "purge index", "stored hash"],
 )
 async def test_row_that_cannot_be_found_by_its_hash_is_repaired(tmp_path: Path, stale_indexes: tuple[str, ...]) -> None:

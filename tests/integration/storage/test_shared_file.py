@@ -459,6 +459,7 @@ def acknowledged_until_killed(writer: Writer) -> int:
     return max(int(line.split()[1]) for line in lines if re.fullmatch(r"acknowledged \d+", line.strip()))
 
 
+@pytest.mark.extended
 def test_acknowledged_writes_survive_sigkill_and_are_atomic(path: Path, start_writer: Callable[..., Writer]) -> None:
     last_acknowledged: dict[str, int] = {}
     for round_number in range(4):

@@ -25,6 +25,7 @@ from tests.integration.storage.database_files import (
 )
 from tests.integration.storage.sample_states import STATES, key_of, state_of
 from tests.support.data_files import read_data_files
+from tests.support.tiers import extended
 
 Work = Callable[[SqliteEngine], Awaitable[object]]
 
@@ -68,7 +69,7 @@ async def assert_refused_unchanged(directory: Path, error: type[Exception], mess
 
 
 @each_kind_of_log
-@pytest.mark.parametrize("later_keys", [1, 2_000])
+@pytest.mark.parametrize("later_keys", [1, extended(2_000)])
 @pytest.mark.parametrize("has_index", [True, False])
 async def test_log_of_the_first_pass_is_refused_until_it_is_removed(
     tmp_path: Path, work: Work, later_keys: int, has_index: bool

@@ -25,6 +25,7 @@ def test_no_lease_outlasts_a_change_that_is_in_force() -> None:
     assert sum(model.in_force for model in models) > len(SEEDS), "too few changes came into force"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "mutant",
     [

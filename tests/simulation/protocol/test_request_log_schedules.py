@@ -24,6 +24,7 @@ SEEDS = 100
 MUTANT_SEEDS = 3_000
 
 
+@pytest.mark.extended
 def test_no_schedule_applies_a_write_twice_or_reports_a_wrong_result() -> None:
     counts = sum(
         (RequestLogModel(seed, options).run() for options in PRESETS.values() for seed in range(SEEDS)), Counter()

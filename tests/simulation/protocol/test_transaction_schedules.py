@@ -110,7 +110,7 @@ GROUP_MUTANTS = {
 }
 
 
-@with_seeds(750, 3_000)
+@with_seeds(200, 3_000)
 def test_transaction_schedules_are_strictly_serializable(seeds: range) -> None:
     assert [seed for seed in seeds if not TransactionModel(seed).is_serializable()] == []
 
@@ -122,7 +122,7 @@ def test_schedules_catch_transaction_mutant(mutant: str, monkeypatch: pytest.Mon
     assert not all(TransactionModel(seed).is_serializable() for seed in range(30_000))
 
 
-@with_seeds(500, 5_000)
+@with_seeds(200, 5_000)
 def test_schedules_with_a_group_are_strictly_serializable(seeds: range) -> None:
     assert [seed for seed in seeds if not GroupModel(seed).is_serializable()] == []
 

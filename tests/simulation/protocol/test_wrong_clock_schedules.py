@@ -12,13 +12,15 @@ from kvstore.cluster.protocol.messages.replication import PeerResult
 from kvstore.cluster.protocol.writes.weak_write import WeakWrite
 from tests.simulation.protocol.register_model import Rules, ScheduleOptions
 from tests.simulation.protocol.wrong_clock_model import OPTIONS, WrongClockModel, is_correct
-from tests.support.tiers import with_seeds
+from tests.support.tiers import quick_first, with_seeds
 
 SEEDS = 250
 MUTANT_SEEDS = 6_000
 
 
-@pytest.mark.parametrize("options", [OPTIONS, replace(OPTIONS, loss=0.0, crash=0.0), replace(OPTIONS, relay=0.3)])
+@pytest.mark.parametrize(
+    "options", quick_first(1, [OPTIONS, replace(OPTIONS, loss=0.0, crash=0.0), replace(OPTIONS, relay=0.3)])
+)
 @with_seeds(80, SEEDS)
 def test_schedules_with_a_wrong_clock_are_linearizable_and_converge(options: ScheduleOptions, seeds: range) -> None:
     before = WrongClockModel.restarts

@@ -50,7 +50,7 @@ def test_both_apis_share_keys_and_versions(gateway, client, folder):
 
 
 @pytest.mark.quick_on("file")
-@pytest.mark.parametrize("query", ["kv/{}a?", "kv/{}?recurse", "kv/{}?keys&separator=/"])
+@pytest.mark.parametrize("query", quick_first(1, ["kv/{}?recurse", "kv/{}a?", "kv/{}?keys&separator=/"]))
 def test_a_blocking_query_wakes_on_every_kind_of_change(gateway, other_gateway, client, threads, folder, query):
     key = f"{folder}a"
     changes = [

@@ -129,6 +129,7 @@ def test_stale_reads_work_with_an_offline_token_at_a_site_that_is_cut_off(tmp_pa
         wait_until(lambda: knows_leader(running, paths[0]), "stale reads are strong again")
 
 
+@pytest.mark.extended
 def test_a_write_whose_response_is_lost_is_never_reported_as_false(tmp_path):
     lost = []
 

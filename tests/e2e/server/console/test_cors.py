@@ -71,6 +71,7 @@ def page_at(browser, origin: str, node: ClusterHarness):
         yield page, lambda path, **options: page.evaluate(CALL, [node.url("n1", path), options])
 
 
+@pytest.mark.extended
 def test_listed_origin_uses_the_whole_api_and_reads_headers_and_errors(browser, site_port, node) -> None:
     token = {"Authorization": f"Bearer {create_token(node, 'page', 'read:app/', 'write:app/', 'lock:app/')}"}
     as_json = token | {"Content-Type": "application/json"}
@@ -101,6 +102,7 @@ def test_listed_origin_may_use_every_method_of_the_api(browser, site_port, node)
         assert [method for method in methods if call("/v1/tokens/nobody", method=method) == BLOCKED] == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("host", ["elsewhere.test", "other.test"])
 def test_other_origin_can_neither_read_nor_write(browser, site_port, node, host) -> None:
     root = {"Authorization": f"Bearer {ROOT_TOKEN}"}
@@ -111,6 +113,7 @@ def test_other_origin_can_neither_read_nor_write(browser, site_port, node, host)
     assert call_as_root(node, "GET", "/v1/kv/shut-out").status == 404
 
 
+@pytest.mark.extended
 def test_any_origin_may_send_a_token_but_cannot_use_a_stored_password(browser, site_port, tmp_path) -> None:
     with node_for(tmp_path, "*") as node, page_at(browser, f"http://any.test:{site_port}", node) as (page, call):
         root = {"Authorization": f"Bearer {ROOT_TOKEN}"}

@@ -51,6 +51,7 @@ def break_lock(page: Page, name: str, owner: str) -> None:
     expect(page.get_by_role("status")).to_contain_text(f"Broke the lock {name} of {owner}")
 
 
+@pytest.mark.extended
 def test_lock_is_taken_only_from_the_holder_that_the_confirmation_names(
     page: Page, cluster: ClusterHarness, admin_token: str, name: str
 ) -> None:

@@ -44,6 +44,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness
         yield nodes
 
 
+@pytest.mark.extended
 def test_overview_shows_the_problems_of_status_until_they_are_mended(
     page: Page, cluster: ClusterHarness, admin_token: str
 ) -> None:
@@ -68,6 +69,7 @@ def test_overview_shows_the_problems_of_status_until_they_are_mended(
     expect(link).to_be_focused()
 
 
+@pytest.mark.extended
 def test_stopped_node_takes_one_card_whose_start_survives_a_reload(page: Page) -> None:
     sign_in(page)
     down = card(page, "Member down: n3")

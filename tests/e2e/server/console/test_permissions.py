@@ -27,6 +27,7 @@ def assert_loaded_without_unwanted_advice(page: Page) -> None:
     assert UNWANTED.findall(page.locator("main").inner_text()) == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "allow", "tabs"),
     [

@@ -73,6 +73,7 @@ def expect_success(page: Page, text: str = "Saved") -> None:
     expect(page.get_by_role("status")).to_be_focused()
 
 
+@pytest.mark.extended
 def test_policy_is_created_changed_and_removed(page: Page, cluster: ClusterHarness, admin_token: str) -> None:
     prefix = f"team/{admin_token == ROOT_TOKEN}/{MARKUP}?#%+&"
     open_policies(page, admin_token)

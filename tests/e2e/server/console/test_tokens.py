@@ -72,6 +72,7 @@ def wait_for_refresh(page: Page) -> None:
     page.wait_for_event("response", lambda response: "/v1/tokens?" in response.url)
 
 
+@pytest.mark.extended
 def test_token_is_created_extended_rotated_and_revoked(
     page: Page, cluster: ClusterHarness, relay: Relay, admin_token: str, name: str
 ) -> None:

@@ -12,6 +12,7 @@ from kvstore.cluster.model.locks.outcomes import LockGranted
 from loadtests.bench.work.counters import Work, count_bytecodes
 from tests.integration.cluster.lock_clients import LockClient, lock_managed_by
 from tests.support.in_process_cluster import form_cluster
+from tests.support.tiers import extended
 
 SAMPLE = 20
 """The number of waiters that arrive, leave or get the lock while the work is counted."""
@@ -62,8 +63,10 @@ async def costs_per_waiter(length, nodes, permits):
     return costs
 
 
-@pytest.mark.parametrize(("nodes", "permits"), [([0], 1), ([0, 1, 2], 3)], ids=["lock", "semaphore on all nodes"])
-@pytest.mark.parametrize("length", [200, pytest.param(10_000, marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    ("nodes", "permits"), [([0], 1), extended([0, 1, 2], 3)], ids=["lock", "semaphore on all nodes"]
+)
+@pytest.mark.parametrize("length", [200, extended(10_000)])
 async def test_waiter_costs_the_same_in_a_long_queue_as_in_a_short_one(length, nodes, permits):
     short, long = [await costs_per_waiter(each, nodes, permits) for each in (2 * SAMPLE, length)]
     assert all(0 < long[phase] <= 1.25 * short[phase] for phase in short), (short, long)

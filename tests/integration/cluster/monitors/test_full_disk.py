@@ -198,6 +198,7 @@ async def test_full_disk_copies_a_value_only_if_the_reserve_file_can_take_it(
         assert isinstance(await cluster.send(0, Accept(KEY, record, NONE)), reply_type)
 
 
+@pytest.mark.extended
 async def test_full_disks_drop_a_displaced_write_only_if_it_is_superseded() -> None:
     cluster = await form_cluster()
     await cluster.put(0, b"deleted", b"weak", level=Level.WEAK, needed=3)

@@ -35,6 +35,7 @@ from tests.integration.cluster.recovery.recovery_helpers import KEYS
 from tests.integration.cluster.replica_helpers import wait_until_recovered
 from tests.support.in_process_cluster import ANTI_ENTROPY_OFF_S, Cluster, Delivery, Node, form_cluster, until
 from tests.support.memory_engine import MemoryEngine
+from tests.support.tiers import quick_first
 
 VICTIM, SURVIVOR, LAGGARD = range(3)
 KEY = b"lost"
@@ -118,7 +119,7 @@ REQUESTS = {
 }
 
 
-@pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.parametrize("loss", quick_first(1, LOSSES))
 @pytest.mark.parametrize("name", REQUESTS)
 async def test_replica_refuses_the_first_request_for_a_lost_row_and_recovers(name: str, loss: str) -> None:
     cluster = await lose_page(loss, lags=True)
@@ -187,6 +188,7 @@ async def test_node_without_a_majority_does_not_serve_a_lost_row() -> None:
     assert not isinstance(await cluster.get(VICTIM, KEY, level=Level.WEAK), ReadOk)
 
 
+@pytest.mark.extended
 async def test_confirmed_row_does_not_bring_back_a_value_after_the_purge_of_its_tombstone() -> None:
     cluster = await lose_page("deletion", lags=False)
     recovery, rows = cluster.nodes[VICTIM].state_loss.recovery, cluster.nodes[SURVIVOR].engine.directory.states

@@ -256,6 +256,7 @@ async def test_stale_peer_record_does_not_send_a_recovered_member_into_recovery_
     assert cluster.values_on_disk(key) == [b"after"] * 3
 
 
+@pytest.mark.extended
 async def test_recovery_waits_for_unreachable_peers_and_names_them() -> None:
     cluster = await filled_cluster()
     cluster.network.cut_off(1)

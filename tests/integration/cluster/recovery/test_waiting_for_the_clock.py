@@ -48,6 +48,7 @@ async def test_recovery_neither_waits_out_nor_extends_the_lead_of_the_ballots(ah
     assert lead_ms(cluster) <= ahead_ms
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("returns_s", [3, None])
 async def test_recovery_waits_for_the_clock_of_a_silent_member_until_that_member_reports(returns_s: int | None) -> None:
     cluster = await filled_cluster(5, replicas=5)

@@ -206,7 +206,7 @@ def promise_soon(cluster: Cluster, node_id: int, below: Record) -> None:
     )
 
 
-@pytest.mark.parametrize("weak", [False, True])
+@pytest.mark.parametrize("weak", quick_first(1, [False, True]))
 @pytest.mark.parametrize("stuck", [0, 1, 2])
 async def test_promise_of_a_dead_proposer_is_cleared(weak: bool, stuck: int) -> None:
     """The promise can be on the replica that starts the comparison or on its peer."""
@@ -270,6 +270,7 @@ async def test_more_differences_than_fit_in_a_reply_or_batch_are_all_repaired(mo
     assert len(rounds) > len(MANY_KEYS) / 100, "the repair must take several batches"
 
 
+@pytest.mark.extended
 async def test_next_batch_starts_without_waiting_for_the_next_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(comparison, "KEYS_PER_BATCH", 10)
     cluster = await form_cluster(anti_entropy_interval_s=30.0)
@@ -301,6 +302,7 @@ async def test_partitions_that_a_full_batch_skipped_are_reported_as_differing(mo
 # -- Failures during repair --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_replicas_converge_despite_lost_messages() -> None:
     cluster = await form_with_anti_entropy()
     random = Random(7)
@@ -593,7 +595,7 @@ async def test_tombstone_below_the_gc_watermark_is_not_sent_and_the_watermark_sp
     assert len({node.trees.root(partition) for node in cluster.nodes}) == 1
 
 
-@pytest.mark.parametrize("lagging", [0, 1, 2])
+@pytest.mark.parametrize("lagging", quick_first(1, [0, 1, 2]))
 async def test_tombstone_that_cannot_be_purged_yet_is_not_copied_back(lagging: int) -> None:
     """The other replicas reject the tombstone because of their GC watermark. A Paxos round to override the rejection
     would store the tombstone everywhere under a new ballot.

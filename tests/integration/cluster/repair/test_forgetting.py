@@ -118,6 +118,7 @@ async def test_token_rises_when_another_node_than_the_primary_grants_a_forgotten
     assert decode(changed.value).fence > last.number
 
 
+@pytest.mark.extended
 async def test_leader_keeps_its_token_for_months_and_its_deleted_keys_are_purged(monkeypatch):
     monkeypatch.setattr(fenced_rows, "PAGE_ROWS", 4)
     cluster = await form_cluster(partitions=2)

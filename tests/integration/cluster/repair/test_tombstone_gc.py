@@ -143,6 +143,7 @@ async def test_promise_without_a_record_is_purged_on_any_replica() -> None:
     assert gc_watermarks_of(cluster, key)[2] > NONE
 
 
+@pytest.mark.extended
 async def test_expired_value_is_purged_like_a_tombstone() -> None:
     cluster = await form_cluster()
     ballot = cluster.nodes[0].ballots.next_ballot()
@@ -239,6 +240,7 @@ async def test_displaced_write_older_than_a_purged_deletion_is_dropped() -> None
     assert await is_absent(cluster, b"key")
 
 
+@pytest.mark.extended
 async def test_hint_older_than_a_purged_deletion_is_dropped() -> None:
     cluster = await form_cluster()
     old, _ = await write_delete_and_purge(cluster)
@@ -263,6 +265,7 @@ async def test_forwarded_merge_older_than_a_purged_deletion_leaves_the_key_absen
     assert await is_absent(cluster, b"key")
 
 
+@pytest.mark.extended
 async def test_gc_watermark_does_not_hide_a_newer_record_on_one_replica() -> None:
     cluster = await form_cluster()
     await write_delete_and_purge(cluster)
@@ -332,6 +335,7 @@ async def test_non_replica_member_that_is_down_blocks_gc() -> None:
     assert key not in cluster.nodes[0].engine.directory.states
 
 
+@pytest.mark.extended
 async def test_replica_that_missed_a_value_blocks_gc() -> None:
     """With the watermark raised, the absent key would outvote the value of an acknowledged weak write."""
     cluster = await form_cluster()
@@ -431,6 +435,7 @@ async def test_write_below_an_open_barrier_breaks_it() -> None:
     assert isinstance(await cluster.send(1, Purge(partition, watermark)), Unhealthy)
 
 
+@pytest.mark.extended
 async def test_write_above_an_open_barrier_does_not_break_it() -> None:
     cluster = await form_cluster()
     await delete_and_stop_gc(cluster)
@@ -460,6 +465,7 @@ async def test_displaced_write_below_an_open_barrier_breaks_it() -> None:
     assert not reply.is_clear
 
 
+@pytest.mark.extended
 async def test_committed_barrier_rejects_older_accepts_for_every_key() -> None:
     """Other replicas may already have raised the watermark, and would consider such a weak write superseded."""
     cluster = await form_cluster()
@@ -477,6 +483,7 @@ async def test_committed_barrier_rejects_older_accepts_for_every_key() -> None:
     )
 
 
+@pytest.mark.extended
 async def test_repeated_purge_request_is_rejected() -> None:
     """A late deletion that is not on all replicas may have arrived between the two requests."""
     cluster = await form_cluster()
@@ -491,6 +498,7 @@ async def test_repeated_purge_request_is_rejected() -> None:
     assert early < watermark
 
 
+@pytest.mark.extended
 async def test_later_barrier_replaces_an_open_barrier() -> None:
     cluster = await form_cluster()
     await delete_and_stop_gc(cluster)
@@ -504,6 +512,7 @@ async def test_later_barrier_replaces_an_open_barrier() -> None:
     assert [isinstance(reply, BarrierReply) and reply.is_clear for reply in replies] == [False, True]
 
 
+@pytest.mark.extended
 async def test_restart_drops_the_barrier_and_the_permission_to_purge() -> None:
     cluster = await form_cluster()
     await delete_and_stop_gc(cluster)
@@ -518,6 +527,7 @@ async def test_restart_drops_the_barrier_and_the_permission_to_purge() -> None:
     assert not reply.is_clear
 
 
+@pytest.mark.extended
 async def test_interrupted_purge_is_completed_through_anti_entropy() -> None:
     """One replica has purged. The others learn its watermark and purge under their committed barriers."""
     cluster = await form_cluster(anti_entropy_interval_s=5.0)
@@ -625,6 +635,7 @@ async def test_old_version_under_a_newer_ballot_blocks_gc() -> None:
     assert "differs in 1 key" in blocked_reason(cluster, b"key")
 
 
+@pytest.mark.extended
 async def test_open_barrier_times_out() -> None:
     cluster = await form_cluster()
     await asyncio.sleep(PURGE_AFTER_S)

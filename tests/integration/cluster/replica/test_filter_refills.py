@@ -3,6 +3,8 @@
 import asyncio
 from unittest.mock import AsyncMock
 
+import pytest
+
 from kvstore.cluster.protocol.messages.replication import ReadRecord
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
 from kvstore.cluster.replica.filters import key_filter, large_values, refills
@@ -23,6 +25,7 @@ async def read_new_names(cluster, count):
     await asyncio.sleep(1)
 
 
+@pytest.mark.extended
 async def test_purged_key_becomes_new_again_although_the_first_refill_fails(monkeypatch):
     monkeypatch.setattr(key_filter, "REFILL_KEYS_MIN", 100)
     cluster = await form_cluster(1, replicas=1)

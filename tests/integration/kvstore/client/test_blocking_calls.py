@@ -33,7 +33,7 @@ from tests.support.scripted_node import (
     reserve_unreachable_url,
     serve_nodes,
 )
-from tests.support.tiers import quick_first
+from tests.support.tiers import extended, quick_first
 
 
 class CurrentNode(ScriptedNode):
@@ -114,7 +114,7 @@ def test_slow_lookup_is_not_repeated_and_a_dead_address_is_skipped(serve, monkey
     assert lookups == ["node.test"]
 
 
-@pytest.mark.parametrize("error", [ArithmeticError, TimeoutError])
+@pytest.mark.parametrize("error", [extended(ArithmeticError), TimeoutError])
 def test_client_works_after_an_exception_at_any_point_of_a_request(serve, error):
     """Each response names its key, so a connection that is reused with a response still due would show."""
     node = CurrentNode(lambda request: Respond(200, request.path.encode(), VALUE.headers))
@@ -166,6 +166,7 @@ def test_write_in_a_signal_handler_does_not_damage_the_write_to_a_file_that_it_i
         assert sorted(results) == list(range(1, int(db.get("n").text) + 1))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("method", "step"), [("get", 5), ("incr", 25)])
 def test_signal_handler_may_close_a_file_with_a_held_lock_at_any_point_of_a_call(tmp_path, method, step):
     def close():

@@ -297,6 +297,7 @@ def test_clients_can_be_pickled(serve: Serve, tmp_path: Path) -> None:
         assert isinstance(pickle.loads(pickle.dumps(async_client)), kvstore.AsyncClient)
 
 
+@pytest.mark.extended
 def test_greenlets_may_share_a_client_or_have_their_own(serve: Serve) -> None:
     """No other greenlet runs while the calls wait, and the program exits without closing its clients."""
     # A host name makes the client call the resolver.

@@ -341,6 +341,7 @@ async def test_request_for_one_endpoint_is_sent_to_no_other(unreachable_url: str
         assert first.requests == []
 
 
+@pytest.mark.quick_on("blocking")
 async def test_retry_shortens_the_ttl_by_the_elapsed_time() -> None:
     async with raw_node(http_response(503, "{}"), OK) as node, Nodes([node.url]) as client:
         overloaded = '{"type": "urn:kvstore:overloaded", "code": "overloaded"}'

@@ -40,6 +40,7 @@ async def test_write_is_retried_with_the_same_key_until_its_outcome_is_known(act
     assert [parameters for _, *parameters in sent] == [["auto", "60s"]]
 
 
+@pytest.mark.extended
 async def test_write_on_the_fast_path_is_retried_in_time_if_its_node_stays_silent() -> None:
     with_clock = Respond(200, WRITTEN.body, {"KV-Time": str(time.time_ns() // 1_000_000)})
     node = ScriptedNode(with_clock, StaySilent(), with_clock)

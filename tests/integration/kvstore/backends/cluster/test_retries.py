@@ -31,8 +31,9 @@ from tests.support.scripted_node import (
     problem,
     serve_nodes,
 )
+from tests.support.tiers import quick_first
 
-pytestmark = pytest.mark.usefixtures("both_kinds_of_call")
+pytestmark = [pytest.mark.usefixtures("both_kinds_of_call"), pytest.mark.quick_on("blocking")]
 
 SHORT_TIMEOUT_S = 0.6
 WRITES: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
@@ -55,7 +56,7 @@ AMBIGUOUS_FAILURES: list[Action] = [
 TEMPORARY_REJECTIONS = [UNAVAILABLE, problem(429, "overloaded"), problem(507, "disk-full")]
 
 
-@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("write", quick_first(2, WRITES))
 @pytest.mark.parametrize("action", AMBIGUOUS_FAILURES, ids=case_id)
 @pytest.mark.usefixtures("short_release_timeout")
 async def test_write_without_an_idempotency_key_is_not_retried_after_an_ambiguous_failure(
@@ -238,6 +239,7 @@ async def test_read_is_also_sent_to_the_next_node_if_the_first_does_not_respond(
         assert (timeouts[0], timeouts[1] < timeouts[0]) == (4.4, True), "the second node must get a shorter timeout"
 
 
+@pytest.mark.extended
 async def test_slow_snapshot_is_not_sent_to_the_next_node_at_once() -> None:
     other = ScriptedNode(problem(403, "forbidden", "none"))
     async with serve_nodes(ScriptedNode(StaySilent()), other) as urls, kvstore.connect(urls) as client:
@@ -379,6 +381,7 @@ async def test_call_above_the_concurrency_limit_waits_and_is_not_sent_after_its_
         assert len(node.requests) == 1
 
 
+@pytest.mark.extended
 async def test_waiting_call_is_not_sent_just_before_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each slot would otherwise go to a call that is about to time out, and its outcome would be unknown."""
     monkeypatch.setattr(nodes, "REQUESTS_MAX", 1)

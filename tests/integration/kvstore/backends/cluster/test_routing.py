@@ -33,6 +33,7 @@ from tests.support.scripted_node import (
     problem,
     serve_nodes,
 )
+from tests.support.tiers import quick_first
 
 SHORT_TIMEOUT_S = 0.6
 PARTITIONS = 64
@@ -148,7 +149,7 @@ async def test_weak_requests_follow_the_first_weak_append() -> None:
         assert len(cluster.requested_paths()) == 1
 
 
-@pytest.mark.parametrize("routing", [True, False])
+@pytest.mark.parametrize("routing", quick_first(1, [True, False]))
 @pytest.mark.parametrize(
     ("rejection", "stays"),
     [

@@ -205,6 +205,7 @@ async def test_task_that_polls_a_key_lets_other_tasks_run(open_client):
     assert has_run.is_set()
 
 
+@pytest.mark.extended
 def test_greenlets_read_and_write_through_one_client(path):
     program = f"""
 from gevent import monkey

@@ -16,6 +16,7 @@ from kvstore.cluster.model.policies import POLICIES_KEY, Policy, PolicyTable
 from kvstore.cluster.model.requests import ReplicasUnavailable, WriteRequest
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, HttpResponse, StartNode
 from tests.integration.kvstore.server.http.test_token_renewal import call, create
+from tests.support.tiers import extended
 from tests.support.tokens import ROOT_TOKEN
 
 
@@ -97,7 +98,7 @@ async def test_every_route_that_may_write_is_in_a_table(node: HttpNode) -> None:
     [
         ("strong", ["consistency=weak", "consistency=eventual&w=all", "w=1"], 2),
         ("quorum", ["consistency=weak&w=1", "consistency=eventual&w=one", "w=1"], 2),
-        ("all", ["consistency=strong&w=quorum", "consistency=weak&w=2", "w=2"], 3),
+        extended("all", ["consistency=strong&w=quorum", "consistency=weak&w=2", "w=2"], 3),
     ],
 )
 async def test_writes_need_holds_on_every_route(node_of_three: HttpNode, need, too_weak, needed) -> None:

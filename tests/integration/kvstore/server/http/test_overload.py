@@ -224,6 +224,7 @@ async def test_concurrent_bodies_are_rejected_once_they_exceed_the_byte_limit(st
     await wait_until(lambda: metric(node, "kvstore_body_bytes_in_flight") == 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("path", quick_first(1, ["/v1/kv/large?timeout=30s", "/v1/kv?values=true&timeout=30s"]))
 async def test_oldest_slow_readers_are_disconnected_when_unread_responses_exceed_the_limit(
     start_node: StartNode, monkeypatch: pytest.MonkeyPatch, path: str

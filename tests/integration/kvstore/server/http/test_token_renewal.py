@@ -91,6 +91,7 @@ async def test_warning_is_logged_once_a_day(node: HttpNode) -> None:
     assert [event["name"] for event in events if "needs renewal" in event["event"]] == ["shop"] * 2
 
 
+@pytest.mark.extended
 async def test_commands_warn_only_about_the_tokens_that_the_caller_manages_or_uses(node: HttpNode) -> None:
     shop = await create(node, "shop", "read:shop/", expires="90d")
     await create(node, "till", "read:till/", expires="60d")
@@ -166,6 +167,7 @@ async def is_old_secret_in_use(node):
     return await by_token(node, "kvstore_token_old_secret_uses_total") != before
 
 
+@pytest.mark.extended
 async def test_streams_switch_to_a_valid_new_secret_without_an_outage(node: HttpNode, tmp_path: Path, caplog) -> None:
     caplog.set_level("INFO", "kvstore.client")
     access = node.server.service.access

@@ -19,6 +19,7 @@ from kvstore.tools.transfer.formats.csv_layout import CsvOptions
 from kvstore.tools.transfer.formats.detection import detect_format, read_records
 from kvstore.tools.transfer.formats.records import InvalidInput, Record
 from tests.support.requirements import require_program
+from tests.support.tiers import quick_first
 
 SAMPLES = {
     "jsonl": '{"key": "a", "value": "blü"}\n\n{"Key": "b", "VALUE_BASE64": ""}\n',
@@ -273,7 +274,7 @@ def test_comment_above_a_table_without_a_header_is_named(tmp_path: Path) -> None
     assert read(tmp_path / "a.csv", '"#fff",white\n', no_header=True) == [("#fff", "white")]
 
 
-@pytest.mark.parametrize("cut", range(8))
+@pytest.mark.parametrize("cut", quick_first(2, range(8)))
 def test_large_json_value_and_the_records_after_it_are_exact(tmp_path: Path, cut: int) -> None:
     large = '["' + "x" * cut + '",' + '{"é]":[1.50e3,true,"\\ud83d\\ude00\\""]},' * 30_000 + "null]"
     values = [large, "1.10", '{"a":[]}', "true"]

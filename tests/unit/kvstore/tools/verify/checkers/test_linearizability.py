@@ -322,6 +322,7 @@ def test_violation_is_found_even_if_other_keys_exhaust_the_budget() -> None:
     assert check_result.undecided == ("a", "b")
 
 
+@pytest.mark.extended
 def test_every_key_is_checked_and_the_first_few_violations_are_explained() -> None:
     violating_keys = [f"k{number}" for number in range(registers.EXPLAINED_MAX + 3)]
     calls = [
