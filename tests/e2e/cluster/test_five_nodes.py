@@ -41,6 +41,12 @@ def clients5(cluster5: ClusterHarness) -> Iterator[dict[str, Client]]:
 def test_all_nodes_agree_on_three_replicas_in_different_zones(tmp_path: Path, options: dict[str, Any]) -> None:
     with ClusterHarness(tmp_path, 5, replicas=3, **options) as cluster, clients_for(cluster) as clients:
         _check_placement(clients)
+        # A busy new cluster can switch its order of preference several times, and not on all nodes at once.
+        wait_until(lambda: _agree_on_order(clients), "the nodes to agree on the order of preference")
+
+
+def _agree_on_order(clients: dict[str, Client]) -> bool:
+    return all(len({tuple(client.replicas(key)) for client in clients.values()}) == 1 for key in KEYS)
 
 
 def _check_placement(clients: dict[str, Client]) -> None:
@@ -50,7 +56,7 @@ def _check_placement(clients: dict[str, Client]) -> None:
         assert len(set(replicas)) == 3
         assert len({zones[name] for name in replicas}) == len(set(zones.values()))  # 3, or 1 without zones
         for client in clients.values():
-            assert client.replicas(key) == replicas
+            assert sorted(client.replicas(key)) == sorted(replicas)
     assert {name for replicas in sets.values() for name in replicas} == set(clients)
     assert set(zones.values()) in ({""}, {"a", "b", "c"})
 
