@@ -348,6 +348,8 @@ def test_two_clusters_report_each_other_and_keep_their_data(tmp_path: Path, list
         nodes.launch("n1", listed=listed)
         nodes.wait_for_two_clusters("n1", "n2", "n3")
 
+        # Until n2 has found the other cluster itself, it lists the report of n3.
+        wait_until(lambda: nodes.problems("n2", "two-clusters")[0]["member"] == "n2", "n2 to find the other cluster")
         for name in ("n1", "n2"):
             advice = nodes.cli(name)("status").err
             assert advice.count(f"Two clusters have formed: {name} ") == 1
