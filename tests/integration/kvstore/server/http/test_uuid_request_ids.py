@@ -152,9 +152,13 @@ async def test_retry_that_a_busy_key_has_forgotten_is_not_applied_again(node):
 
 
 @pytest.mark.extended
+@pytest.mark.alone
 async def test_hot_key_fails_no_first_attempt_and_has_a_bounded_log(node):
+    """On a busy machine, admission control would reject some of the writes as `overloaded`."""
+
     async def count():
-        return [(await send(node, "POST /v1/incr/n?timeout=30s", uuid7())).status for _ in range(100)]
+        responses = [await send(node, "POST /v1/incr/n?timeout=30s", uuid7()) for _ in range(100)]
+        return [response.json.get("code", response.status) for response in responses]
 
     first = uuid7()
     assert (await send(node, "POST /v1/incr/n", first)).status == 200
