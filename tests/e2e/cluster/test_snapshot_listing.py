@@ -183,7 +183,7 @@ def test_bad_snapshot_parameters_are_rejected(clients: dict[str, Client], path: 
     assert clients["n1"].call("GET", path).code == "bad-parameter"
 
 
-def test_listing_is_too_large_once_its_overwritten_values_exceed_the_limit(clients: dict[str, Client]) -> None:
+def test_listing_keeps_65_mib_of_deleted_values(clients: dict[str, Client]) -> None:
     client = clients["n1"]
     keys = [f"large/{number}" for number in range(65)]
     for key in keys:
@@ -191,7 +191,10 @@ def test_listing_is_too_large_once_its_overwritten_values_exceed_the_limit(clien
     page = first_page(client, {"prefix": "large/", "limit": 1})
     for key in keys:
         assert client.delete(key, w=3).status == 200
-    assert client.page(prefix="large/", after=page["next"], snapshot=page["snapshot"]).code == "too-large"
+    rest = client.page(prefix="large/", after=page["next"], snapshot=page["snapshot"]).json()
+    assert [(item["key"], item["size"]) for item in page["keys"] + rest["keys"]] == [
+        (key, 1 << 20) for key in sorted(keys)
+    ]
 
 
 def test_token_lists_only_the_readable_parts_of_the_range(tmp_path: Path) -> None:
