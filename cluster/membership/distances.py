@@ -37,7 +37,7 @@ class Distances:
         self.far: dict[int, float] = {}
         """The round trip to each far peer in seconds, by node id."""
         self._routes: dict[int, float] = {}
-        """The same, but limited to ROUTE_S_MAX instead of ROUND_TRIP_S_MAX."""
+        """The round trip to each far peer, limited to ROUTE_S_MAX instead of ROUND_TRIP_S_MAX."""
 
     def record(self, node_id: int, round_trip_s: float, lag_s: float = 0.0) -> None:
         """Record a round trip. `lag_s` is the sum of the average event loop lags of the two nodes."""

@@ -30,7 +30,7 @@ class TrafficStats(msgspec.Struct, frozen=True):
     p50_ms: float | None
     p99_ms: float | None
     denied: int = 0
-    """The same for the statuses 401, 403 and 429."""
+    """The number of responses with the status 401, 403 or 429, and of batches with such a result."""
 
 
 class TrafficInterval(msgspec.Struct, frozen=True, array_like=True):
