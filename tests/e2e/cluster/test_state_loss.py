@@ -433,20 +433,23 @@ def test_corrupt_database_is_not_moved_aside_without_other_replicas(tmp_path: Pa
 
 @pytest.mark.extended
 def test_write_superseded_after_the_loss_of_the_log_is_not_blamed_on_a_partition(cluster: ClusterHarness) -> None:
-    """Without its write-ahead log, n1 forgets that it has delivered a hint, and delivers it again."""
-    cluster.kill("n2", "n3")
-    with closing(Client(cluster.http_address("n1"))) as n1:
-        until_ok(lambda: n1.put("key", b"old", consistency="eventual"))
-    assert cluster.terminate("n1") == 0
+    """Without its write-ahead log, n3 forgets that it has delivered a hint, and delivers it again.
+
+    The later write gets its version from the primary, n1. A write of n1 itself would therefore be no conflict.
+    """
+    cluster.kill("n1", "n2")
+    with closing(Client(cluster.http_address("n3"))) as n3:
+        until_ok(lambda: n3.put("key", b"old", consistency="eventual"))
+    assert cluster.terminate("n3") == 0
     for name in cluster.names:
         cluster.spawn(name)
     cluster.wait_ready()
     with closing(Client(cluster.http_address("n2"))) as n2:
         wait_until(lambda: n2.get("key", consistency="eventual").body == b"old", "the hint to be delivered")
         until_ok(lambda: n2.put("key", b"new"))
-    cluster.kill("n1")
-    (cluster.data("n1") / "kvstore.db-wal").unlink()
-    cluster.spawn("n1")
+    cluster.kill("n3")
+    (cluster.data("n3") / "kvstore.db-wal").unlink()
+    cluster.spawn("n3")
 
-    wait_until(lambda: "Weak write superseded" in cluster.log("n1"), "n1 to log the superseded write")
-    assert "network partition" not in cluster.log("n1")
+    wait_until(lambda: "Weak write superseded" in cluster.log("n3"), "n3 to log the superseded write")
+    assert "network partition" not in cluster.log("n3")
