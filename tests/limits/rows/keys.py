@@ -106,6 +106,10 @@ def old_records(limit, prefix, value_bytes, servers, meter, size):
     puts = [{"op": "put", "key": f"{prefix}{number:07}", "value": ""} for number in range(count)]
     with servers.own_node() as node:
         node.load(prefix, count, value_bytes)
+        # A restart empties the record cache. It would hold only the small job, and make its writes three times cheaper.
+        node.cluster.terminate("n1")
+        node.cluster.restart("n1")
+        node.pid = node.cluster.pid("n1")
         request = next_page("k", first_page(node, "k").json())
         for step in batched(puts, min(1_000, 32 * MIB // value_bytes)):
             with nullcontext() if size > limit else meter.processes(node.pid):
