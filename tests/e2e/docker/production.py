@@ -169,7 +169,9 @@ def test_backup_restores_into_a_new_cluster(shell: Shell) -> None:
     shell(WAIT_UNTIL_HEALTHY)
 
     assert shell.follow(RESTORE).endswith("hello")
-    assert shell("kvstore --token-file $KEYS/app.token get app/greeting") == "hello"
+    assert shell("kvstore --token-file $KEYS/backup.token get app/greeting") == "hello"
+    # The guide has rotated this token since the backup, which therefore lacks its secret.
+    assert shell.exit_code("kvstore --token-file $KEYS/app.token get app/greeting") == 7
 
 
 def visible_in_packets(shell: Shell) -> set[str]:
