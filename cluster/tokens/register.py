@@ -12,8 +12,8 @@ from kvstore.cluster.tokens.copies import TokenCopies
 class TokenRegister:
     """Implements the Register protocol, and returns a table only once it is in force on all members.
 
-    That includes reads. The coordinator of a revocation may have died before it told the members, and an operator who
-    no longer finds the token must be able to rely on that.
+    Reads wait too, because the coordinator of a revocation may have crashed before it notified the members. A token
+    that is missing from a listing is thus rejected everywhere.
     """
 
     def __init__(self, stored: Register, copies: TokenCopies, now_s: Callable[[], float]) -> None:
