@@ -31,7 +31,7 @@ from kvstore.loadtest.own_keys import Target, check_access, remove_keys
 from kvstore.loadtest.profiles import CAPACITY, DEFAULT_USERS, LEVELS
 from kvstore.loadtest.scenario import Scenario
 from kvstore.loadtest.thresholds import DEFAULT_FILE, load_scenario_thresholds, load_thresholds
-from kvstore.loadtest.verdict import print_verdict
+from kvstore.loadtest.verdict import LoadTestVerdict, print_verdict
 from kvstore.loadtest.workload import Workload
 from kvstore.tools.errors import describe_error
 from kvstore.tools.local.cluster import ClusterFailed
@@ -67,11 +67,8 @@ def run_load_test(
         note(f"joining the load test at {join}; waiting up to five minutes for it to listen")
         return run_worker(join, processes, options.credentials, scenario)
     profile = profile or ("" if web else "soak" if rate else "steps")
-    try:
-        load_limits = load_thresholds if scenario is None else load_scenario_thresholds
-        load_limits(thresholds := thresholds or DEFAULT_FILE, "" if profile == LEVELS else profile)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--thresholds") from error
+    thresholds = thresholds or DEFAULT_FILE
+    _check_thresholds(thresholds, profile, scenario)
     if profile == CAPACITY and workload is None and scenario is None:
         workload = Workload()  # The default mix would measure how long its users wait for each other's locks.
     is_cluster = local or (not options.chosen_file() and backend_kind(options.members) == "cluster")
@@ -110,19 +107,35 @@ def run_load_test(
             processes, web_port if web else None, listen, workers, locust, workload, scenario=scenario,
             rate=rate, p99_s=p99,
         )  # fmt: skip
-        try:
-            with ProgressDisplay(every_s=15.0) as progress:
-                verdict = run_locust(plan, progress, cluster)
-        except InvalidScenario as error:
-            raise CommandFailed(str(error), ExitCode.USAGE) from None
-        except LocustFailed as error:
-            raise CommandFailed(str(error)) from None
-    if options.output == "json":
+        verdict = _run_plan(plan, cluster)
+    _print_result(verdict, report_dir, options.output)
+    return verdict.exit_code
+
+
+def _run_plan(plan: LocustPlan, cluster: LoadCluster | None) -> LoadTestVerdict:
+    try:
+        with ProgressDisplay(every_s=15.0) as progress:
+            return run_locust(plan, progress, cluster)
+    except InvalidScenario as error:
+        raise CommandFailed(str(error), ExitCode.USAGE) from None
+    except LocustFailed as error:
+        raise CommandFailed(str(error)) from None
+
+
+def _print_result(verdict: LoadTestVerdict, report_dir: Path, output: str | None) -> None:
+    if output == "json":
         print((report_dir / "verdict.json").read_text(), end="")
     else:
         print_verdict(verdict)
     note(f"report: {report_dir / 'report.html'}")
-    return verdict.exit_code
+
+
+def _check_thresholds(file: Path, profile: str, scenario: Scenario | None) -> None:
+    load_limits = load_thresholds if scenario is None else load_scenario_thresholds
+    try:
+        load_limits(file, "" if profile == LEVELS else profile)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--thresholds") from error
 
 
 def _check_locust_arguments(arguments: Sequence[str], run: set[Need]) -> None:
