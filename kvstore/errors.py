@@ -325,7 +325,8 @@ class OutcomeUnknown(KvstoreError):
     """The write may or may not have been applied, and may still be applied later.
 
     To learn whether the write was applied, repeat the call with the error's `idempotency_key`. If the error has no
-    idempotency key, read the data before you retry the write.
+    idempotency key, retry only if applying the write twice does no harm: a read cannot rule out that it is still on
+    its way.
     """
 
     code = "outcome-unknown"

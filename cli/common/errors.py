@@ -46,7 +46,9 @@ class ExitCode(IntEnum):
     `kvstore health`, it means that a node is not ready, or with --cluster that some keys have no majority.
     """
     UNKNOWN = 6
-    """A read timed out, or the outcome of a write is unknown. Read the key before you retry."""
+    """A read timed out, or the outcome of a write is unknown. Repeat a write with the idempotency key in the message.
+    Without one, a retry can apply it twice, and a read cannot rule out that it is still on its way.
+    """
     NOT_ALLOWED = 7
     """Permission was denied: the access token is missing, is invalid or lacks a permission, or the host name is not
     in the node's --allowed-hosts.

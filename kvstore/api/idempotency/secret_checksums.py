@@ -14,8 +14,7 @@ from kvstore.api.paths import GENERATED_KEY_PREFIX, is_generated_key
 
 OTHER_SECRET = (
     "Outcome unknown: the first write with this idempotency key had another access token, or was sent before the token "
-    "was rotated. The retry was refused, because it could apply the write twice. Repeat it with the earlier secret, "
-    "or read the data before you retry."
+    "was rotated. The retry was refused, because it could apply the write twice. Repeat it with the earlier secret."
 )
 _MARKER = "5ec0"
 """Tells a key with a checksum from a generated key without one, such as that of another kind of store."""

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 
 from kvstore import errors
 from kvstore.api.failures.outages import WRITE_OUTAGES
+from kvstore.api.failures.retry_advice import RETRY_ONLY_IF_HARMLESS
 from kvstore.backends.engines.engine import Cell, Compacted, Engine, Write, optional_member
 from kvstore.backends.engines.layout import DELETED, PROMOTION
 from kvstore.backends.engines.layout_version import LayoutVersion
@@ -182,7 +183,7 @@ class EngineCall:
     def unknown_outcome_error(self, idempotency_key: str | None) -> errors.OutcomeUnknown:
         """Return the error for a write that the engine has not confirmed. It tells the caller how to find out more."""
         repeat = f"To find out, repeat the same request within ten minutes with the idempotency key {idempotency_key}"
-        advice = repeat if idempotency_key else "Read the data before you retry."
+        advice = repeat if idempotency_key else RETRY_ONLY_IF_HARMLESS
         detail = (
             f"Outcome unknown: {self.name} did not confirm the write in time, so the write may or may not have been "
             f"applied. {advice}"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from kvstore.api.failures.retry_advice import RETRY_ONLY_IF_HARMLESS
 from kvstore.backends.arguments import JSON_CONTENT_TYPE, to_bytes, to_json_bytes, to_seconds
 from kvstore.errors import OutcomeUnknown, VersionMismatch
 from kvstore.process.forks import this_process
@@ -69,7 +70,5 @@ def without_idempotency_key() -> Iterator[None]:
     except OutcomeUnknown as error:
         if error.idempotency_key is None:
             raise
-        detail = (
-            "Outcome unknown: the write was not confirmed in time, but may be applied. Read the key before you retry."
-        )
+        detail = f"Outcome unknown: the write was not confirmed in time, but may be applied. {RETRY_ONLY_IF_HARMLESS}"
         raise OutcomeUnknown(detail, status=error.status, receipt=error.receipt) from error

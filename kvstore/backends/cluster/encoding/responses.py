@@ -15,6 +15,7 @@ from msgspec.structs import asdict
 
 from kvstore import errors
 from kvstore.api.failures.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
+from kvstore.api.failures.retry_advice import RETRY_ONLY_IF_HARMLESS
 from kvstore.api.operations import spec_of
 from kvstore.api.parsers.addresses import base_path
 from kvstore.api.parsers.durations import parse_duration
@@ -46,7 +47,7 @@ ResponseDecoder = Callable[[NodeResponse], Result]
 """A function that converts a successful response to a result."""
 
 NOT_FOUND = 404
-_MAY_BE_APPLIED = "The write may or may not have been applied. Read the data before you retry."
+_MAY_BE_APPLIED = f"The write may or may not have been applied. {RETRY_ONLY_IF_HARMLESS}"
 _RECEIPT_FIELD = re.compile(r'([a-z]+)=(?:"([^"]*)"|([^,\s]+))')
 
 

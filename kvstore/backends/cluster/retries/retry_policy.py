@@ -24,6 +24,7 @@ import math
 
 from kvstore.api.failures.connection_problems import combined_problem_fields
 from kvstore.api.failures.outages import READ_OUTAGES
+from kvstore.api.failures.retry_advice import RETRY_ONLY_IF_HARMLESS
 from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
 from kvstore.api.idempotency import request_ids
 from kvstore.api.paths import GENERATED_KEY_PREFIX
@@ -73,7 +74,7 @@ _MESSAGES: dict[type[KvstoreError], str] = {
     ReadTimedOut: "Timeout: no node responded to the read in time ({}). It is safe to retry.",
     OutcomeUnknown: (
         "Outcome unknown: the write was sent but no response arrived ({}). The write may or may not have been applied. "
-        "Read the data before you retry."
+        f"{RETRY_ONLY_IF_HARMLESS}"
     ),
 }
 """The messages for requests that got no response. The placeholder lists each endpoint and why it failed."""
@@ -293,10 +294,10 @@ class RetryPolicy:
         when = "immediately (later writes to the key can erase its result)" if is_request_id else "within ten minutes"
         advice = f"To find out, repeat the same request {when} with the idempotency key {self.key}"
         if self.is_tied_to_secret and rejects_secret(last):
-            advice = "Read the data before you retry, because a call with another secret could apply it twice."
+            advice = f"A call with another secret counts as a new write. {RETRY_ONLY_IF_HARMLESS}"
         detail = (
             f"Outcome unknown: the write was sent but no node confirmed it ({reason}). The write may or may not have "
-            f"been applied. {advice if self.key else 'A second call could apply it twice.'}"
+            f"been applied. {advice if self.key else RETRY_ONLY_IF_HARMLESS}"
         )
         fields = {**last.fields, "outcome": "unknown", "idempotency_key": self.key}
         status = last.status if isinstance(last, OutcomeUnknown) else None

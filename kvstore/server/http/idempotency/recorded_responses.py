@@ -22,6 +22,7 @@ from typing import Any
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
+from kvstore.api.failures.retry_advice import RETRY_ONLY_IF_HARMLESS
 from kvstore.api.idempotency.fingerprints import HttpRequest, http_request_fingerprint
 from kvstore.api.paths import BATCH, LISTING
 from kvstore.api.rules.validation import invalid_parameter
@@ -198,8 +199,8 @@ class _IdempotentRun:
             if entry.run_id[8:] in down_nodes:
                 detail = (
                     "Outcome unknown: the node that ran the first request with this Idempotency-Key is unreachable. "
-                    "That request may have been applied in part or in full. Read the data before you retry with a "
-                    "new key."
+                    "That request may have been applied in part or in full, and a retry needs a new key. "
+                    f"{RETRY_ONLY_IF_HARMLESS}"
                 )
                 raise Problem("outcome-unknown", detail, outcome="unknown", interrupted=True)
             if asyncio.get_running_loop().time() > context.started_s + context.params.timeout_s:

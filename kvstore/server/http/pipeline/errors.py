@@ -44,6 +44,7 @@ def unexpected_error_problem(error: Exception, method: str, logged_path: str, re
         return Problem("bad-request", "Invalid request body: it has malformed chunks, or it ended early.", close=True)
     log.exception("request failed", request_id=request_id, method=method, path=logged_path)
     is_read = method in ("GET", "HEAD")
-    advice = "It is safe to retry the read." if is_read else "The write may have been applied. Read before you retry."
+    write_advice = "The write may have been applied, and a retry without its Idempotency-Key could apply it twice."
+    advice = "It is safe to retry the read." if is_read else write_advice
     detail = f"Internal error. {advice} The log of this node has the details, under the request id {request_id}."
     return Problem("internal", detail, outcome="none" if is_read else "unknown")

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any, assert_never
 
 from kvstore.api.failures.error_mapping import conflict_error, quota_error
+from kvstore.api.failures.retry_advice import RETRY_ONLY_IF_HARMLESS
 from kvstore.api.headers.sessions import version_lost_error
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model import requests
@@ -31,7 +32,7 @@ _NotApplied = (
 )
 Failure = _NotApplied | requests.TimedOut | requests.Unknown
 KeyRequest = requests.ReadRequest | requests.WriteRequest | requests.ListRequest
-READ_BEFORE_RETRY = "The write may have been applied, or may still be applied later. Read the key before you retry."
+RETRY_WITHOUT_KEY = f"The write may have been applied. {RETRY_ONLY_IF_HARMLESS}"
 RETRY_WITH_SAME_KEY = (
     "The write may have been applied, or may still be. To find out, retry with the same Idempotency-Key."
 )
@@ -48,7 +49,7 @@ def failure_problem(
     outcome: Failure | Exception,
     verb: str,
     condition: requests.Condition = requests.ALWAYS,
-    unknown_advice: str = READ_BEFORE_RETRY,
+    unknown_advice: str = RETRY_WITHOUT_KEY,
 ) -> Problem:
     """Return the HTTP error that explains why an operation failed, or why its outcome is unknown.
 
@@ -99,7 +100,7 @@ def failure_problem(
 
 
 @contextmanager
-def register_errors(verb: str, unknown_advice: str = READ_BEFORE_RETRY) -> Iterator[None]:
+def register_errors(verb: str, unknown_advice: str = RETRY_WITHOUT_KEY) -> Iterator[None]:
     """Convert a failed read or update of an internal key to an HTTP error, as failure_problem() does."""
     try:
         yield
@@ -138,8 +139,8 @@ def _unknown_problem(outcome: requests.Unknown, verb: str, advice: str) -> Probl
 def request_id_forgotten(reason: str) -> Problem:
     """Return the HTTP error for a write that cannot be told from a retry, so that further attempts are useless."""
     detail = (
-        f"Outcome unknown: the request id is too old, because {reason}. If this was a retry, read the key to find out "
-        "whether the write was applied. If it was the first attempt, correct the client's clock, which is behind."
+        f"Outcome unknown: the request id is too old, because {reason}. If this was the first attempt, correct the "
+        f"client's clock, which is behind. Otherwise the write may have been applied. {RETRY_ONLY_IF_HARMLESS}"
     )
     return Problem("outcome-unknown", detail, outcome="unknown", forgotten=True)
 
@@ -159,7 +160,7 @@ def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Excep
     A request that lists keys in order to change them passes its own `verb`, such as "deleted".
     """
     if isinstance(request, requests.WriteRequest):
-        advice = RETRY_WITH_SAME_KEY if request.request_id else READ_BEFORE_RETRY
+        advice = RETRY_WITH_SAME_KEY if request.request_id else RETRY_WITHOUT_KEY
         problem = failure_problem(outcome, "written", request.condition, advice)
     else:
         problem = failure_problem(outcome, verb)

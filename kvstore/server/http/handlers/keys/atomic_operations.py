@@ -63,8 +63,8 @@ from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.responses.failures import (
-    READ_BEFORE_RETRY,
     RETRY_WITH_SAME_KEY,
+    RETRY_WITHOUT_KEY,
     failure_problem,
     request_id_forgotten,
 )
@@ -247,7 +247,7 @@ async def transact(
             raise invalid_parameter("idempotency", keys.DELETE_WITHOUT_KEY)
         case failure:
             verb = outcome_verb(edit for _, edit in edits) if isinstance(failure, InvalidFence) else "written"
-            advice = RETRY_WITH_SAME_KEY if idempotency_key or edits[0][1].request_id else READ_BEFORE_RETRY
+            advice = RETRY_WITH_SAME_KEY if idempotency_key or edits[0][1].request_id else RETRY_WITHOUT_KEY
             problem = failure_problem(failure, verb, unknown_advice=advice)
             problem.receipt_header = _receipt(context, getattr(failure, "replicas", ()))
             raise problem

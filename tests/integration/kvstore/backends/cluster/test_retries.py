@@ -104,7 +104,7 @@ async def test_write_has_an_unknown_outcome_if_the_server_is_not_a_kvstore_node(
         assert len(node.requests) == 1
     assert caught.value.status == 200
     assert node.url in caught.value.detail
-    assert ("keeps trying to release" if write == "lock" else "Read the data before you retry") in caught.value.detail
+    assert ("keeps trying to release" if write == "lock" else "A read cannot rule out") in caught.value.detail
 
 
 @pytest.mark.parametrize("read", READS)

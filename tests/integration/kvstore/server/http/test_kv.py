@@ -292,7 +292,8 @@ async def test_each_read_failure_maps_to_its_status_and_problem_document(
          "Quorum unavailable: 0 of 1 required replica could be reached in time. Nothing"),
         ("GET", TimedOut(1, 0, ()), "Timeout: 0 of 1 required replica replied in time."),
         ("PUT", Unknown(2, 1, (), None), "Outcome unknown: 1 of 2 required replicas acknowledged the write. "
-         "The write may have been applied, or may still be applied later. Read the key before you retry."),
+         "The write may have been applied. A read cannot rule out that the write is still on its way, so retry only if "
+         "applying it twice does no harm."),
         ("PUT", Unknown(1, 0, (), None), "Outcome unknown: 0 of 1 required replica acknowledged the write. The"),
     ],
 )  # fmt: skip
