@@ -136,6 +136,7 @@ class _Step:
             self._file.drop_register(key)
         elif state != before or (metadata.changed_ms <= self._horizon_ms and not metadata.lease_starts):
             # A lease from before a reboot is timed from now, so that the next sweep can tell whether it has expired.
+            # Both sweeps need one clock id: the same boot, and on Windows, which has no boot id, the same process.
             metadata = metadata.with_grants(state, monotonic_ms)
             self._file.put_register(key, RegisterRow(encode(state), encode_metadata(metadata)))
 

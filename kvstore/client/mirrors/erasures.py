@@ -1,6 +1,7 @@
 """Finds the earlier values of a mirror that were erased.
 
 A watch does not report an erasure, so a mirror with earlier values polls the gaps in the history of its prefix.
+After the erasure of a prefix without history, nothing is listed, so all earlier values from before that moment go.
 """
 
 from __future__ import annotations
