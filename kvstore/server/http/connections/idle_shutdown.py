@@ -46,6 +46,12 @@ def close_idle_connection(connection: ServerConnection) -> None:
 
 
 def _stopping_response(request_id: str) -> bytes:
+    """Build the last 503, on which a client depends if it has missed the notice period.
+
+    The client cannot rely on it on systems such as Windows that discard a response when the connection is reset,
+    through a proxy or a port forwarder, or for a write with a header value that is not ASCII. A drain timeout below
+    0.3 s shortens the notice period, and so makes these cases more likely.
+    """
     body = msgspec.json.encode(problem_document(Problem("quorum-unavailable", _DETAIL), "not-applied", request_id))
     headers = (
         "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/problem+json\r\nCache-Control: no-store\r\n"

@@ -15,6 +15,10 @@ from aiohttp import web
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.entries import UINT64_MAX
 
+# Unlike Consul, the gateway rejects text after a JSON body, does not accept ";" between query parameters, and reports
+# session ids in lower case. A caller may close its sending side after a request, except during a blocking query or
+# over TLS.
+
 BODY_BYTES_MAX = 512 << 10
 """Consul's limit for a value and for a transaction. OpenTofu splits a larger state into chunks of this size."""
 BODY_TIMEOUT_S = 30.0

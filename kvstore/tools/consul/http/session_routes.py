@@ -126,7 +126,7 @@ class SessionRoutes:
             raise GatewayError(500, f"Invalid Session TTL '{ttl_ns}', must be between {allowed}")
         if isinstance(delay := fields.lockdelay, str):
             delay = parsing.duration_ns("LockDelay", delay)
-        delay_ns = max(0, int(delay))
+        delay_ns = max(0, int(delay))  # Unlike Consul, the gateway reports a negative lock-delay as 0.
         return Session(
             id=self._keys.new_session_id(),
             name=fields.name,

@@ -37,6 +37,7 @@ def check(history: History) -> CheckResult:
                 break  # Later audits usually repeat the same error.
         findings += _incomparable_audits(key, audits)
         findings += islice(_skipped_transfers(key, audits, transfers), 1)
+    # An atomic mirror may lack recent transfers, so only the other audits must show every acknowledged one.
     ledger_result = sets.check(history, OperationKind.TRANSFER, OperationKind.AUDIT)
     for finding in ledger_result.findings:
         message = f"In the ledger, which is checked as a set of transfer names: {finding.message}"

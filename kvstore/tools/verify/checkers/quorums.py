@@ -145,6 +145,7 @@ class _Key:
         if not _is_weak(write) and not _is_weak(later):
             return True
         n = max(write.extra["n"], later.extra.get("n", 0))
+        # Each node that was wiped or replaced since the write lowers its W by one.
         lost = {loss.key for loss in self._losses if not _precedes(loss, write) and not _precedes(later, loss)}
         return bool(later.extra.get("r", majority(n)) + write.extra["w"] - len(lost) > n)
 
