@@ -1,6 +1,7 @@
 """The full offline check of a node's database: the startup checks, every row's checksums, and SQLite's integrity check.
 
 Each part is checked separately, so an unreadable part does not hide corruption in another.
+Flipped bits in unused space are harmless, and are not reported.
 """
 
 from __future__ import annotations
