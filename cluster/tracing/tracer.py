@@ -52,6 +52,7 @@ class Tracer:
 
     def record_stall(self, duration_s: float) -> None:
         """Record that this node's event loop was blocked or paused for the last `duration_s` seconds."""
+        # The server samples the event loop's lag every 50 ms, so a shorter stall can go unrecorded.
         now_s = self._now_s()
         self._recorder.end(RecordedWait(STALL, b"", now_s - duration_s), now_s)
 
