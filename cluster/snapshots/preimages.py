@@ -70,7 +70,7 @@ class _Backup(ReplicaSnapshot):
 
         Raises OSError.
         """
-        changed = current.ballots.keys() & self.extents.keys()
+        changed = [key for key in current.ballots if key in self.extents]
         if sum(self.extents[key][1] for key in changed) > SCAN_VALUE_BYTES_MAX:
             return SnapshotRangeReply(None, {})
         self.apply_preimages(current, changed, replace(query, limit=0))  # The check above already limits the size.
