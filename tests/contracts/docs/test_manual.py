@@ -102,7 +102,7 @@ def test_troubleshooting_guide_quotes_existing_messages() -> None:
     """The guide quotes one message per line in its `text` blocks, with `...` for the parts that vary."""
     blocks = re.findall(r"^```text\n(.*?)^```", read_page("guides/troubleshooting.md"), re.MULTILINE | re.DOTALL)
     fragments = [fragment.strip() for block in blocks for fragment in re.split(r"\n|\.\.\.", block)]
-    source = python_source("cli", "cluster", "kvstore/server", "storage")
+    source = python_source("cli", "cluster", "kvstore/api", "kvstore/server", "storage")
 
     assert len(blocks) > 10
     assert [fragment for fragment in fragments if fragment not in source] == []
