@@ -1,4 +1,4 @@
-"""Lists every difference from Consul 1.7.3 that the test tolerates. docs/guides/consul.md describes them for users.
+"""Lists every difference from Consul 1.7.3 that the test tolerates. docs/guides/consul.md describes the main ones.
 
 Each function recognises one difference, removes only that difference from the responses, and returns True if it did.
 Whatever is left must be equal. JSON is compared after parsing, because a development agent indents it.
