@@ -527,6 +527,7 @@ class Client(SyncManyKeys):
         return self._runner.run(work())
 
     def _iterate(self, read_page: ReadPage[Result]) -> Iterator[Result]:
+        # The cursor is the only state between pages, so a forked child continues a listing from the same position.
         cursor = None
         while True:
             items, cursor = self._run(partial(read_page, cursor))

@@ -2,6 +2,7 @@
 
 A repair deletes an entry or shortens its TTL. It never writes the skipped value, which may be outdated by then.
 Every process that finds a journal repairs it in the background, and repairs a key itself before it writes that key.
+Libraries that invalidate by overwriting an entry, such as django-cachalot, would serve old data without these repairs.
 """
 
 from __future__ import annotations
