@@ -26,7 +26,7 @@ from kvstore.errors import KvstoreError
 from kvstore.server.auth import tokens
 from kvstore.tools.backup.chain import chain_entries, load_chain
 from kvstore.tools.backup.snapshot_client import accept_partial, restore
-from kvstore.tools.errors import describe_error
+from kvstore.tools.errors import describe_error, without_outcome
 
 UNFINISHED_STATUS = (
     "the cluster may have only a part of the backup, and rejects requests for data until the restore is finished; "
@@ -131,5 +131,5 @@ def _interrupted_error(error: KvstoreError | CommandFailed) -> CommandFailed:
     elif tried := error.fields.get("tried"):
         cause = "; ".join(f"{endpoint}: {reason}" for endpoint, reason in tried.items())
     else:
-        cause = f"its last request failed with: {describe_error(error)}"
+        cause = f"its last request failed with: {without_outcome(describe_error(error))}"
     return CommandFailed(f"The restore was interrupted ({cause})\nkvstore: {UNFINISHED_STATUS}", ExitCode.UNKNOWN)
