@@ -19,8 +19,11 @@ class SessionRangeRules(WeakChangeRules):
         """Another node shows a session's weak writes at once, although its changes still wait."""
         self.settle(quiet_s=DELIVERY_S)
         key, kind = self.key(), self.dice.one_of("change", "change", "change", "put", "delete", "put_many")
+        read = self.dice.one_of("list", "pages", "count", "get_many")
+        is_sync = self.caller.is_sync and read != "pages"  # Only the asynchronous client has a cursor.
         with self.as_root():
-            writer, other = (self.new_client(node=self.caller.node + step, routing=False) for step in (0, 1))
+            writer = self.new_client(routing=False)
+            other = self.new_client(node=self.caller.node + 1, routing=False, is_sync=is_sync)
             session = self.succeed(writer.session, consistency="weak")
             if kind == "put_many":
                 (expected,) = self.model.batch([Operation("put", key, b"1")], "weak")
@@ -30,17 +33,23 @@ class SessionRangeRules(WeakChangeRules):
                 batch = [self._change(key) if kind == "change" else self.plain_operation(kind, key=key)]
                 expected = self.model.batch(batch, "weak")
                 self.compare("batch", expected, self.call(session.batch, [*map(for_client, batch)], consistency="weak"))
-            self._read_in_session(self.succeed(other.session, session.header, consistency=self.dice.level()), key)
+            resumed = self.succeed(other.session, session.header, consistency=self.dice.level())
+            self._read_in_session(resumed, read, key)
             self.wait_for_delivery()
             self.succeed(writer.close)
             self.succeed(other.close)
 
-    def _read_in_session(self, session: Any, key: str) -> None:
+    def _read_in_session(self, session: Any, read: str, key: str) -> None:
         values = {name: change.value for name, change in self.model.readable(key).items()}
-        match self.dice.one_of("list", "count", "get_many"):
+        match read:
             case "list":
                 listed = self.succeed(session.list, key, values=True)
                 self.compare("the session's listing", [*sorted(values.items())], [(e.key, e.value) for e in listed])
+            case "pages":
+                pages, listed = self.succeed(session.pages, key, values=True), []
+                while not pages.is_over:
+                    listed += self.succeed(pages.next_page)
+                self.compare("the session's pages", [*sorted(values.items())], [(e.key, e.value) for e in listed])
             case "count":
                 self.compare("the session's count", len(values), self.call(session.count, key))
             case _:
