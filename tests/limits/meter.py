@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import resource
@@ -63,6 +64,8 @@ class Meter:
 
     @contextmanager
     def _process(self, pid: int) -> Iterator[None]:
+        if pid == os.getpid():  # Free memory that earlier tests have left resident would hide the job's allocations.
+            ctypes.CDLL(None).malloc_trim(0)
         Path(f"/proc/{pid}/clear_refs").write_text("5")  # This resets VmHWM, the peak of the resident memory.
         resident_bytes, started_s = _status_bytes(pid, "VmRSS"), _processor_s(pid)
         previous_limits = resource.prlimit(pid, resource.RLIMIT_DATA)
