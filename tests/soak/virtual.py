@@ -22,6 +22,7 @@ from tests.specification.stores.virtual import VirtualEnvironment
 DAYS = 365
 NODE_PACKAGES = ("kvstore.server", "kvstore.cluster", "kvstore.storage", "kvstore.api")
 LOWERED_LIMITS = {
+    ("cluster.model.erasures", "ERASURES_BYTES_MAX"): 512,
     ("cluster.model.policies", "ENDED_PERIODS_MAX"): 2,
     ("cluster.replica.record_cache", "STALE_KEYS_MAX"): 2,
     ("cluster.snapshots.marks", "DROPPED_NAMES_MAX"): 2,
