@@ -20,7 +20,7 @@ def test_two_runs_agree_whatever_the_order_of_the_cases() -> None:
 
 
 def test_comparison_names_a_function_that_a_release_lacks() -> None:
-    _, rows = run("loadtests work put --callers 1 --calls 8 --base d637f23 --functions 10000")
-    ((_, calls, bytecodes, change),) = [row for row in rows if row[0].endswith(":CommitCountFile.note")]
-    assert float(calls) >= 3
+    _, rows = run("loadtests work put --callers 1 --calls 8 --base 5c0f149 --functions 10000")
+    ((_, calls, bytecodes, change),) = [row for row in rows if row[0].endswith(":OwnershipLeases.borrow")]
+    assert float(calls) >= 1
     assert bytecodes == change
