@@ -46,7 +46,7 @@ def website() -> Iterator[str]:
         (["get", "k"], ExitCode.UNKNOWN, "not a kvstore node"),
         extended(["get", "none"], ExitCode.UNREACHABLE, "not a kvstore node"),
         extended(["put", "k", "v"], ExitCode.UNKNOWN, "not a kvstore node"),
-        extended(["--endpoints=https://{}", "status"], ExitCode.UNREACHABLE, "use http://"),
+        extended(["--endpoints=https://{}", "status"], ExitCode.UNREACHABLE, "write http:// before its address"),
         extended(["--endpoints={}/v1/kv", "status"], ExitCode.USAGE, "remove /v1/kv from the address"),
     ],
     ids=str,
