@@ -7,6 +7,7 @@ responses that arrived meanwhile. Never use this time for the age of data or for
 from __future__ import annotations
 
 import asyncio
+import gc
 import weakref
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -106,6 +107,12 @@ def running_clock() -> RunningClock:
     """Return the clock that the streams of the running loop share. A stream keeps it until it ends."""
     loop = asyncio.get_running_loop()
     return _clocks.get(id(loop)) or _clocks.setdefault(id(loop), RunningClock(loop))
+
+
+async def let_clock_stop() -> None:
+    """Wait for the clock's last tick after all streams have ended, so that it no longer wakes the loop's thread."""
+    gc.collect()  # A cancelled stream keeps its clock in a reference cycle, which an idle process never collects.
+    await timers.sleep(TICK_S)
 
 
 def paused_s() -> float:

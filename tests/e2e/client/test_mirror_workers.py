@@ -122,6 +122,16 @@ def test_idle_workers_get_changes_and_their_successors_do_not_go_back(
                 assert not any("on" in calls(pid) for pid in workers())
 
 
+def test_no_timer_keeps_waking_the_master_of_uwsgi(node: str, ports: PortBlock, tmp_path: Path) -> None:
+    """A worker hangs if the master forks it while another thread holds the interpreter lock."""
+    command = f"pyuwsgi --http-socket 127.0.0.1:{ports.base} --master --module=idle_master --need-app"
+    with running(command, node, tmp_path) as host:
+        wait_until(host.children, "the worker to start")
+        with closing(HTTPConnection("127.0.0.1", ports.base, timeout=60)) as connection:
+            connection.request("GET", "/")
+            assert connection.getresponse().read() == b"0 ticking clocks"
+
+
 @pytest.mark.extended
 def test_uwsgi_workers_survive_the_idle_threads_of_their_master(node: str, ports: PortBlock, tmp_path: Path) -> None:
     """A thread that waits on a lock during a fork without hooks can crash the child."""
