@@ -146,11 +146,13 @@ class ClusterView:
 
     def offers_request_ids(self) -> bool:
         """Return True if clients may put this node's time into request ids, which make their writes safe to retry."""
-        cluster = self._cluster
-        if unix_ms_of(max(cluster.watermarks.gc_watermarks.values(), default=0)) >= cluster.ballots.now_ms():
+        cluster, now_ms = self._cluster, self.cluster_time_ms()
+        if unix_ms_of(max(cluster.watermarks.gc_watermarks.values(), default=0)) >= now_ms:
             return False  # The clocks were set back. An id from before the last purge would have an unknown outcome.
-        if unix_ms_of(self._highest_ballot()) > cluster.ballots.now_ms() + LONG_LOG_RETENTION_MS:
+        if unix_ms_of(self._highest_ballot()) > now_ms + LONG_LOG_RETENTION_MS:
             return False  # So would any id for a key that has forgotten later ids while the clocks were ahead.
+        if cluster.ballots.now_ms() > now_ms + LONG_LOG_RETENTION_MS:
+            return False  # This node's clock is ahead, so as a primary it would take a new id for a purged one.
         return not cluster.health.flags & HealthFlag.BAD_CLOCK
 
     def _highest_ballot(self) -> int:
