@@ -11,6 +11,8 @@ import signal
 import socket
 import sys
 
+import psutil  # noqa: F401 - it has to load its Linux module first, which it would not use on Windows
+
 LINUX_ONLY = {
     os: "memfd_create pidfd_open waitid posix_fallocate posix_fadvise fdatasync sched_setscheduler SCHED_BATCH "
     "sched_getaffinity O_TMPFILE O_PATH",
