@@ -154,8 +154,9 @@ def test_correct_node_is_valid_and_the_run_deletes_its_keys(node: ClusterHarness
     assert report["skipped"].keys() == {"convergence"}
     with kvstore.connect(node.endpoints) as client:
         assert not client.policies()
-        with pytest.raises(kvstore.NotFound):
-            next(client.prefix_history(f"verify/{report['run']}/"))
+        gaps = []
+        assert not list(client.prefix_history(f"verify/{report['run']}/", on_gap=gaps.append))
+        assert "erased" in {gap.reason for gap in gaps}
     assert any("votes" in line for line in report["told"])
 
 
