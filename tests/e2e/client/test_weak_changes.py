@@ -44,7 +44,7 @@ def test_lost_request_is_repeated_at_the_address_that_the_node_advertises(cluste
 def test_change_that_may_have_arrived_goes_to_no_other_endpoint(cluster3: ClusterHarness) -> None:
     with Relay(cluster3.url("n1")) as relay, kvstore.connect([relay.address, cluster3.url("n2")]) as db:
         relay.fail_after_write(then=http_error(503))
-        with pytest.raises(kvstore.OutcomeUnknown, match="could apply it twice") as raised:
+        with pytest.raises(kvstore.OutcomeUnknown, match="retry only if applying it twice") as raised:
             db.incr("pinned", consistency="weak", timeout=2)
     assert raised.value.idempotency_key is None
 

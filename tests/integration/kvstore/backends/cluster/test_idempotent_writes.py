@@ -159,7 +159,7 @@ async def test_rejected_write_switches_to_a_new_secret_unless_it_may_be_applied(
     node = ScriptedNode(*[Disconnect()] * is_in_doubt, rotate_token, WRITTEN)
     async with serve_nodes(node) as urls, kvstore.connect(urls, token_file=file, timeout=30) as client:
         if is_in_doubt:
-            with pytest.raises(kvstore.OutcomeUnknown, match="could apply it twice"):
+            with pytest.raises(kvstore.OutcomeUnknown, match="retry only if applying it twice"):
                 await client.put("k", "v")
         else:
             await client.put("k", "v")
