@@ -7,12 +7,11 @@ responses that arrived meanwhile. Never use this time for the age of data or for
 from __future__ import annotations
 
 import asyncio
-import gc
 import weakref
 from collections.abc import Awaitable, Callable
-from functools import partial
 from math import inf
 from types import TracebackType
+from typing import Self
 
 from kvstore.errors import KvstoreError
 from kvstore.scheduling import timers
@@ -28,14 +27,33 @@ CATCH_UP_S = 2.0
 
 
 class RunningClock:
-    """A clock that stands still while its event loop pauses. It ticks for as long as something refers to it."""
+    """A clock that stands still while its event loop pauses.
+
+    It notices pauses only while some `with` block holds it. Otherwise it sets no timer, because uWSGI's master may fork
+    at any time, and a worker hangs if another thread was running then.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._time_s = timers.clock_of(loop)
         self._paused_s = 0.0
         self._resumed_s = -inf
-        self._schedule_tick(TICK_S)
+        self._due_s = inf
+        self._timer: timers.Timer | None = None
+        self._holders = 0
+
+    def __enter__(self) -> Self:
+        self._holders += 1
+        if self._timer is None:
+            self._schedule_tick(TICK_S)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._holders -= 1
+        if not self._holders and self._timer is not None:
+            self._timer.cancel()
+            self._count_pause()
+            self._timer, self._due_s = None, inf
 
     @property
     def paused_s(self) -> float:
@@ -59,19 +77,18 @@ class RunningClock:
 
     def _schedule_tick(self, delay_s: float) -> None:
         self._due_s = self._time_s() + delay_s
-        timers.call_later(delay_s, partial(_call_if_alive, weakref.WeakMethod(self._tick)))
+        self._timer = timers.call_later(delay_s, self._tick)
 
     def _tick(self) -> None:
+        self._schedule_tick(TICK_AFTER_PAUSE_S if self._count_pause() else TICK_S)
+
+    def _count_pause(self) -> bool:
+        """Add the lateness of the current tick to the total, and return True if there was a pause."""
         time_s = self._time_s()
         if late_s := self._late_s(time_s):
             self._paused_s += late_s
             self._resumed_s = time_s
-        self._schedule_tick(TICK_AFTER_PAUSE_S if late_s else TICK_S)
-
-
-def _call_if_alive(method: weakref.WeakMethod[Callable[[], None]]) -> None:
-    if (call := method()) is not None:
-        call()
+        return late_s > 0
 
 
 class _Timeout:
@@ -83,6 +100,7 @@ class _Timeout:
 
     async def __aenter__(self) -> None:
         await self._timeout.__aenter__()
+        self._clock.__enter__()
         self._expire_when_due()
 
     def _expire_when_due(self) -> None:
@@ -96,6 +114,7 @@ class _Timeout:
     ) -> None:
         if self._timer is not None:
             self._timer.cancel()
+        self._clock.__exit__()
         await self._timeout.__aexit__(kind, error, trace)
 
 
@@ -104,19 +123,13 @@ _clocks: weakref.WeakValueDictionary[int, RunningClock] = weakref.WeakValueDicti
 
 
 def running_clock() -> RunningClock:
-    """Return the clock that the streams of the running loop share. A stream keeps it until it ends."""
+    """Return the clock that the streams of the running loop share. A stream holds it until it ends."""
     loop = asyncio.get_running_loop()
     return _clocks.get(id(loop)) or _clocks.setdefault(id(loop), RunningClock(loop))
 
 
-async def let_clock_stop() -> None:
-    """Wait for the clock's last tick after all streams have ended, so that it no longer wakes the loop's thread."""
-    gc.collect()  # A cancelled stream keeps its clock in a reference cycle, which an idle process never collects.
-    await timers.sleep(TICK_S)
-
-
 def paused_s() -> float:
-    """Return the total length of the running loop's pauses, or 0 if no stream keeps its clock."""
+    """Return the total length of the running loop's pauses, or 0 if no stream uses its clock."""
     clock = _clocks.get(id(asyncio.get_running_loop()))
     return 0.0 if clock is None else clock.paused_s
 

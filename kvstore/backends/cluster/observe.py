@@ -21,21 +21,22 @@ async def leaders(nodes: Nodes, name: str, timeout_s: float) -> AsyncGenerator[L
     """Yield what Store.leaders() specifies."""
     opener = StreamOpener(nodes, f"{OBSERVE}{quote(name, safe='/')}?timeout={START_TIMEOUT}", timeout_s)
     last_id = ""
-    while True:
-        if (stream := await opener.open(last_id)) is None:
-            await opener.pause()
-        else:
-            opener.take_reports()  # The stream has made them obsolete.
-            with closing(stream.response), opener.reading(stream):
-                async with aclosing(_read_leaders(stream.response, name)) as reported:
-                    async for leader in reported:
-                        last_id = str(leader.term if leader else 0)
-                        opener.note_batch()
-                        yield leader
-            if not last_id:
+    with opener.clock:
+        while True:
+            if (stream := await opener.open(last_id)) is None:
                 await opener.pause()
-        for reason in opener.take_reports():
-            yield reason
+            else:
+                opener.take_reports()  # The stream has made them obsolete.
+                with closing(stream.response), opener.reading(stream):
+                    async with aclosing(_read_leaders(stream.response, name)) as reported:
+                        async for leader in reported:
+                            last_id = str(leader.term if leader else 0)
+                            opener.note_batch()
+                            yield leader
+                if not last_id:
+                    await opener.pause()
+            for reason in opener.take_reports():
+                yield reason
 
 
 async def _read_leaders(response: aiohttp.ClientResponse, name: str) -> AsyncGenerator[Leader | None]:

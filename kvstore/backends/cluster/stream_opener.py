@@ -53,9 +53,10 @@ class StreamOpener:
         self._credentials = nodes.connections.credentials
         self._target = target
         self.headers = {"Accept": EVENT_STREAM, IDENTIFY: "true"}
-        self._clock = pauses.running_clock()
-        self._now_s = self._clock.now_s
-        self._paused_s = self._clock.paused_s
+        self.clock = pauses.running_clock()
+        """The watch must hold this clock until it ends."""
+        self._now_s = self.clock.now_s
+        self._paused_s = self.clock.paused_s
         """The clock's total of pauses when the last stream began to open."""
         self._deadline_s = self._now_s() + timeout_s
         self._next_node_s = min(NEXT_NODE_S, timeout_s / 4)
@@ -78,7 +79,7 @@ class StreamOpener:
         # A watch that has begun reports its failures, so its attempts must end even if its timeout is long.
         until_s = self._now_s() + max(SILENCE_S, 2 * self._opening_s) if self._has_begun else self._deadline_s
         opened: list[aiohttp.ClientResponse] = []
-        self._paused_s = self._clock.paused_s
+        self._paused_s = self.clock.paused_s
 
         async def request(endpoint: str, connect_s: float) -> aiohttp.ClientResponse | None:
             if not await self._nodes.addresses.is_one_node(endpoint, connect_s):
@@ -139,7 +140,7 @@ class StreamOpener:
             self._accepted_by.add(identity.incarnation)
 
     def _note_overtaken(self, endpoint: str) -> None:
-        if self._clock.paused_s == self._paused_s:
+        if self.clock.paused_s == self._paused_s:
             self._nodes.note_unavailable(endpoint)
 
     @contextmanager
@@ -155,7 +156,7 @@ class StreamOpener:
             with nullcontext() if self._is_mirror else on_new_secret(self._nodes, stream.secret, end, url):
                 yield
         except KvstoreError as error:
-            was_paused = self._clock.has_just_resumed and self._clock.paused_s > self._paused_s + NEXT_NODE_S
+            was_paused = self.clock.has_just_resumed and self.clock.paused_s > self._paused_s + NEXT_NODE_S
             if self._has_begun and was_paused and isinstance(error.__cause__, _DISCONNECTIONS):
                 if self._is_mirror:  # Its stream cannot resume.
                     self._reports.append(ReadFailed("the connection was closed while this process was paused or busy"))

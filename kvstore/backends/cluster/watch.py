@@ -49,29 +49,32 @@ async def changes(
     )
     if checks is not None and checks.freshness.wants_intents:
         opener.headers[WATCH_INTENTS] = "true"
-    while True:
-        stream = await opener.open(decoder.id)
-        try:
+
+    def read(stream: Stream) -> AsyncGenerator[EventBatch]:
+        if checks is None:
+            return _batches(stream.response, decoder)
+        compare = partial(find_differences, partial(send_comparison, nodes, stream.endpoint, prefix), prefix)
+        return _checked_batches(stream, decoder, checks, compare)
+
+    with opener.clock:
+        while True:
+            stream = await opener.open(decoder.id)
+            try:
+                for reason in opener.take_reports():
+                    yield EventBatch((), id=decoder.id, error=reason)
+                if stream is None:
+                    await opener.pause()
+                    continue
+                with opener.reading(stream):
+                    async with aclosing(read(stream)) as batches:
+                        async for batch in batches:
+                            opener.note_batch()
+                            yield batch
+            finally:
+                if stream is not None:
+                    stream.response.close()
             for reason in opener.take_reports():
                 yield EventBatch((), id=decoder.id, error=reason)
-            if stream is None:
-                await opener.pause()
-                continue
-            if checks is None:
-                batches = _batches(stream.response, decoder)
-            else:
-                compare = partial(find_differences, partial(send_comparison, nodes, stream.endpoint, prefix), prefix)
-                batches = _checked_batches(stream, decoder, checks, compare)
-            with opener.reading(stream):
-                async with aclosing(batches):
-                    async for batch in batches:
-                        opener.note_batch()
-                        yield batch
-        finally:
-            if stream is not None:
-                stream.response.close()
-        for reason in opener.take_reports():
-            yield EventBatch((), id=decoder.id, error=reason)
 
 
 async def _batches(response: aiohttp.ClientResponse, decoder: _BatchDecoder) -> AsyncGenerator[EventBatch]:

@@ -20,32 +20,33 @@ from kvstore.values import Leader
 
 async def leaders(call: EngineCall, name: str) -> AsyncGenerator[LeaderReport]:
     """Yield what Store.leaders() specifies. Each new stream starts from a read, so a restore needs no detection."""
-    call = replace(call, clock=pauses.running_clock())
-    first, end = layout.key_range(layout.lock_key(name))
-    has_begun = False
-    while True:
-        try:
-            call.reset_deadline()
-            found = await call.retry(scan_all, call.engine, first, end)
-            cells = {cell.key: cell for cell in found.cells if cell.value != WAITS}
-            has_begun = True
-            yield _leader(name, cells.values())
-            async with aclosing(call.engine.changes(first, end, found.revision)) as stream:
-                async for batch in stream:
-                    for revision, changes in groupby(batch, lambda change: change.revision):
-                        for change in changes:
-                            if change.value is None or change.value == WAITS:
-                                cells.pop(change.key, None)
-                            else:
-                                cells[change.key] = Cell(change.key, change.value, revision)
-                        yield _leader(name, cells.values())
-        except Compacted:
-            continue
-        except OUTAGES as error:
-            if not has_begun:
-                raise
-            yield error
-            await timers.sleep(BACKOFF.max_s)
+    with pauses.running_clock() as clock:
+        call = replace(call, clock=clock)
+        first, end = layout.key_range(layout.lock_key(name))
+        has_begun = False
+        while True:
+            try:
+                call.reset_deadline()
+                found = await call.retry(scan_all, call.engine, first, end)
+                cells = {cell.key: cell for cell in found.cells if cell.value != WAITS}
+                has_begun = True
+                yield _leader(name, cells.values())
+                async with aclosing(call.engine.changes(first, end, found.revision)) as stream:
+                    async for batch in stream:
+                        for revision, changes in groupby(batch, lambda change: change.revision):
+                            for change in changes:
+                                if change.value is None or change.value == WAITS:
+                                    cells.pop(change.key, None)
+                                else:
+                                    cells[change.key] = Cell(change.key, change.value, revision)
+                            yield _leader(name, cells.values())
+            except Compacted:
+                continue
+            except OUTAGES as error:
+                if not has_begun:
+                    raise
+                yield error
+                await timers.sleep(BACKOFF.max_s)
 
 
 def _leader(name: str, cells: Iterable[Cell]) -> Leader | None:

@@ -50,40 +50,43 @@ async def changes(
     feed: RevisionFeed,
 ) -> AsyncGenerator[EventBatch]:
     """Stream the changes to the keys with a prefix, as Store.changes() specifies."""
-    call = replace(call, clock=pauses.running_clock())
-    cursor = _Cursor(call, prefix, with_values) if freshness is None else _MirrorCursor(call, prefix, freshness, feed)
-    is_reset = not await cursor.start(after)
-    yield EventBatch((), is_reset, is_current=cursor.has_caught_up, compare=cursor.compare, boundaries="batches")
-    reset: EventBatch | None = None
-    has_failed = False
-    is_stream_failing = False
-    while True:
-        try:
-            await _current_revision(replace(call, timeout_s=min(call.timeout_s, PROBE_TIMEOUT_S)))
-            if reset is not None:
-                await cursor.start(None)
-                yield reset
-                reset = None
-            elif has_failed:
-                await cursor.verify()
-                if not is_stream_failing:  # If the stream itself failed, only a response on it ends the outage.
-                    yield EventBatch(())
-            is_stream_failing = True
-            async with aclosing(cursor.open_stream()) as stream:
-                async for batch in stream:
-                    is_stream_failing = False
-                    call.reset_deadline()
-                    yield EventBatch(await cursor.advance(batch), is_current=cursor.has_caught_up)
-                    if expired := await cursor.overdue():
-                        yield EventBatch(expired)
-        except Compacted:
-            reset = reset or EventBatch((), is_reset=True)
-        except _HistoryLost:
-            reset = EventBatch((), is_reset=True, reuses_versions=True)
-        except OUTAGES as error:
-            has_failed = True
-            yield EventBatch((), error=error)
-            await timers.sleep(BACKOFF.max_s)
+    with pauses.running_clock() as clock:
+        call = replace(call, clock=clock)
+        cursor = (
+            _Cursor(call, prefix, with_values) if freshness is None else _MirrorCursor(call, prefix, freshness, feed)
+        )
+        is_reset = not await cursor.start(after)
+        yield EventBatch((), is_reset, is_current=cursor.has_caught_up, compare=cursor.compare, boundaries="batches")
+        reset: EventBatch | None = None
+        has_failed = False
+        is_stream_failing = False
+        while True:
+            try:
+                await _current_revision(replace(call, timeout_s=min(call.timeout_s, PROBE_TIMEOUT_S)))
+                if reset is not None:
+                    await cursor.start(None)
+                    yield reset
+                    reset = None
+                elif has_failed:
+                    await cursor.verify()
+                    if not is_stream_failing:  # If the stream itself failed, only a response on it ends the outage.
+                        yield EventBatch(())
+                is_stream_failing = True
+                async with aclosing(cursor.open_stream()) as stream:
+                    async for batch in stream:
+                        is_stream_failing = False
+                        call.reset_deadline()
+                        yield EventBatch(await cursor.advance(batch), is_current=cursor.has_caught_up)
+                        if expired := await cursor.overdue():
+                            yield EventBatch(expired)
+            except Compacted:
+                reset = reset or EventBatch((), is_reset=True)
+            except _HistoryLost:
+                reset = EventBatch((), is_reset=True, reuses_versions=True)
+            except OUTAGES as error:
+                has_failed = True
+                yield EventBatch((), error=error)
+                await timers.sleep(BACKOFF.max_s)
 
 
 class _Cursor:

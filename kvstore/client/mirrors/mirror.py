@@ -17,7 +17,6 @@ from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.reads import MirrorReads
 from kvstore.client.mirrors.state import MirrorSettings
 from kvstore.errors import BadRequest, OutcomeUnknown, VersionLost
-from kvstore.scheduling import pauses
 from kvstore.scheduling.threads import is_uwsgi_master
 from kvstore.values import Duration, Written
 
@@ -171,7 +170,6 @@ class Mirror(MirrorReads):
         finally:
             if is_uwsgi_master():  # It may fork at any time, and no thread may be running then.
                 self._run(self._follower.stop)
-                self._run(pauses.let_clock_stop)
 
     def __enter__(self) -> Self:
         return self

@@ -1,4 +1,4 @@
-"""An application that reports how many clocks were still ticking in uWSGI's master once its mirror had loaded."""
+"""An application that reports how many clocks still tick in uWSGI's master after a mirror's load and a watch."""
 
 import gc
 
@@ -6,8 +6,10 @@ import kvstore
 from kvstore.scheduling import pauses
 
 gc.disable()  # An idle master allocates too little to start a collection.
-flags = kvstore.connect(timeout=60).mirror("idle/")
-BODY = f"{len(pauses._clocks)} ticking clocks".encode()
+db = kvstore.connect(timeout=60)
+flags = db.mirror("idle/")
+db.watch("idle/").close()
+BODY = f"{sum(clock._timer is not None for clock in pauses._clocks.values())} ticking clocks".encode()
 
 
 def application(environ, start_response):
