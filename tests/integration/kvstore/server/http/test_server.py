@@ -202,8 +202,10 @@ async def test_placement_lists_the_replicas_of_a_key_and_their_versions(node_wit
     await node.store(b"a/b", b"only on n1")
     plain = (await node.request("GET", "/v1/cluster/partitions?key=a/b")).json
     assert plain["key"] == "a/b"
-    assert plain["primary"] in ("n1", "n2")  # On a busy machine, n1 can step aside.
-    assert sorted(replica["name"] for replica in plain["replicas"]) == ["n1", "n2", "n3"]
+    # The order varies, because nodes on a busy machine can take each other for distant (see order_switch.py).
+    names = [replica["name"] for replica in plain["replicas"]]
+    assert sorted(names) == ["n1", "n2", "n3"]
+    assert plain["primary"] == next(name for name in names if name != "n3")
     assert "version" not in plain["replicas"][0]
     with_versions = (await node.request("GET", "/v1/cluster/partitions?key=a%2Fb&versions=true")).json
     versions = {replica["name"]: replica["version"] for replica in with_versions["replicas"]}
