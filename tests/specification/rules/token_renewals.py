@@ -151,11 +151,11 @@ class TokenRenewalRules(TokenRules):
         with self.as_root():
             name = self._create({("read", ""), ("write", "")})
             del self.model.tokens[name]
-            secret, key = self.subject.secrets.pop(name), f"retried/{name}"
+            secret, key = self.subject.secrets.pop(name), f"{self.store.namespace}retried/{name}"
             generated_key = with_checksum("kv-auto-" + "0" * 32, secret)
             for _ in range(2):
                 self.settle(CACHE_S)
-                result = self.command("incr", key, f"--idempotency-key={key}", "-o", "json", KVSTORE_TOKEN=secret)
+                result = self.command("incr", key, f"--idempotency-key={name}", "-o", "json", KVSTORE_TOKEN=secret)
                 require(result.json["value"] == 1, "a retry after a rotation was applied again")
                 secret = self.command("token", "rotate", name, "--grace=0", "-o", "json").json["token"]
             self.settle(CACHE_S)
