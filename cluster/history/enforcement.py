@@ -212,7 +212,7 @@ class PolicyEnforcer:
     async def _transact_once(self, request: TransactionRequest, request_id: RequestId) -> TransactionOutcome:
         """Run a single write as a transaction, whose record recognises retries in place of the key's request log."""
         ((key, operation),) = request.operations
-        if self._services.context.ballots.now_ms() - request_id.created_ms > retries.RETENTION_MS:
+        if self._services.context.ballots.cluster_time_ms() - request_id.created_ms > retries.RETENTION_MS:
             return Unknown(request.needed, 0, (), None)
         if self._is_in_transition(key, request_id):
             deadline_s = self._now_s() + request.timeout_s

@@ -90,7 +90,7 @@ class QuotaGuard:
                 return ReplicasUnavailable(request.needed, 0, ())
             if retries.look_up(found.record, request_id) is not retries.RequestStatus.NEW:
                 return Charge()
-            if self._services.context.ballots.now_ms() - request_id.created_ms > retries.RETENTION_MS:
+            if self._services.context.ballots.cluster_time_ms() - request_id.created_ms > retries.RETENTION_MS:
                 return Unknown(request.needed, 0, (), None)
             idempotency_key = idempotency_key_of(key, request_id)
         if idempotency_key is None:

@@ -90,6 +90,7 @@ ONLY_ON_CLUSTERS = {
     "change_policy_without_a_member",
     "try_every_quorum",
     "start_ahead_while_a_member_is_down",
+    "retry_safely_at_a_clock_that_is_ahead",
     "start_behind_while_a_member_is_down",
     "roll_back_after_a_short_jump",
     "restore_after_a_recovery",

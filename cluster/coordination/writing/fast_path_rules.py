@@ -81,12 +81,14 @@ class FastPathRules:
         """Return the highest GC watermark that any replica of the key may have.
 
         A restart makes this node forget its committed barriers, but the other replicas may still purge up to them.
+        All members have agreed to those barriers, so their age goes by the cluster's time, even if this clock is wrong.
         """
         partition = self._services.trees.partition_of(key)
+        age_ms = int((self._now_s() - self._purgeable_at_start_s) * 1000) + self._ballots.error_ms
         return max(
             self._services.watermarks.gc_watermarks.get(partition, NONE),
             self._replica.barriers.committed.get(partition, NONE),
-            self._ballots.ballot_at_age(int((self._now_s() - self._purgeable_at_start_s) * 1000)),
+            self._ballots.ballot_at_age(age_ms),
         )
 
     def may_use_ballot(self, key: bytes, ballot: int, topology: Topology, change: Change | Compute) -> bool:

@@ -151,8 +151,6 @@ class ClusterView:
             return False  # The clocks were set back. An id from before the last purge would have an unknown outcome.
         if unix_ms_of(self._highest_ballot()) > now_ms + LONG_LOG_RETENTION_MS:
             return False  # So would any id for a key that has forgotten later ids while the clocks were ahead.
-        if cluster.ballots.now_ms() > now_ms + LONG_LOG_RETENTION_MS:
-            return False  # This node's clock is ahead, so as a primary it would take a new id for a purged one.
         return not cluster.health.flags & HealthFlag.BAD_CLOCK
 
     def _highest_ballot(self) -> int:

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import cycle
 from typing import Any
 
-from kvstore import Put
+from kvstore import Put, QuotaExceeded
 from kvstore.cluster.coordination.reading.listing import EXPIRED_READS_MAX
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S
 from tests.specification.comparison import require
@@ -255,6 +255,25 @@ class ClockRules(WatchRules):
             require(len(entries) == 4, "a clock that is ahead shortened a history", entries)
             counts.append(self.succeed(store.connect().count, ""))
             require(set(counts) == {len(keys)}, "a clock that is ahead expired live values", counts)
+        self.note_outage()
+
+    @step(when=lambda self: is_virtual(self) and self.store.can_cut_off, has_caller=False)
+    def retry_safely_at_a_clock_that_is_ahead(self) -> None:
+        """Request ids have the cluster's time, so a primary whose own clock is ahead must not take them for old."""
+        with closing(self._target(self.environment)) as store:
+            plain, with_history, over_quota = clients = [
+                store.connect(endpoints=store.endpoints[0], routing=False) for _ in range(3)
+            ]
+            self.succeed(plain.set_policy, "history", keep_versions=20)
+            self.succeed(plain.set_policy, "quota/", keys_max=1)
+            for client in clients:  # Each learns the time from a response.
+                self.succeed(client.put, "quota/first", "1")
+            with store.two_nodes_with_different_clocks(JUMPS_S[-1]):
+                self.environment.sleep(PAUSE_S)
+                counts = [self.succeed(plain.incr, "plain"), self.succeed(with_history.incr, "history")]
+                require(counts == [1, 1], "a write was not applied once", counts)
+                refusal = self.call(over_quota.put, "quota/second", "1")
+                require(isinstance(refusal, QuotaExceeded), "a write beyond a quota was not refused", refusal)
         self.note_outage()
 
     @step(when=lambda self: is_virtual(self) and self.store.can_cut_off, has_caller=False)

@@ -193,7 +193,8 @@ async def _getset_as_transaction(context: RequestContext, edit: AtomicOperation,
     That log has recorded that the value did not fit, so every retry of the request also ends up here. The transaction's
     idempotency record ensures that only one attempt is applied, and stores the previous value separately from the key.
     """
-    if context.service.wall_ms() - request_id.created_ms > RETENTION_MS:  # The log can outlive the idempotency record.
+    age_ms = context.service.view.cluster_time_ms() - request_id.created_ms
+    if age_ms > RETENTION_MS:  # The log can outlive the idempotency record.
         raise request_id_forgotten("its idempotency record may have expired")
     left_s = context.params.timeout_s - (monotonic() - context.started_s)
     edit = replace(edit, request_id=None)
