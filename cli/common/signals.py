@@ -156,7 +156,10 @@ async def track_change[Result](description: str, work: Awaitable[Result]) -> Res
     """
     if not description:
         return await work
-    state.change_status = f"the outcome of {description} is unknown: it may take effect later; check before you retry"
+    state.change_status = (
+        f"the outcome of {description} is unknown: it may take effect later, "
+        "so retry only if applying it twice does no harm"
+    )
     try:
         result = await work
     except Exception:  # The error's own message says what happened to the change.

@@ -293,7 +293,9 @@ class RetryPolicy:
         is_request_id = (self.key or "").startswith(request_ids.PREFIX)
         when = "immediately (later writes to the key can erase its result)" if is_request_id else "within ten minutes"
         advice = f"To find out, repeat the same request {when} with the idempotency key {self.key}"
-        if self.is_tied_to_secret and rejects_secret(last):
+        if response is not None and response.fields.get("forgotten"):
+            advice = f"The idempotency key is too old for a repeat to find out. {RETRY_ONLY_IF_HARMLESS}"
+        elif self.is_tied_to_secret and rejects_secret(last):
             advice = f"A call with another secret counts as a new write. {RETRY_ONLY_IF_HARMLESS}"
         detail = (
             f"Outcome unknown: the write was sent but no node confirmed it ({reason}). The write may or may not have "

@@ -56,6 +56,14 @@ AMBIGUOUS_FAILURES: list[Action] = [
 TEMPORARY_REJECTIONS = [UNAVAILABLE, problem(429, "overloaded"), problem(507, "disk-full")]
 
 
+@pytest.mark.extended
+async def test_forgotten_write_gets_no_advice_to_repeat_it() -> None:
+    node = ScriptedNode(problem(504, "outcome-unknown", outcome="unknown", forgotten=True))
+    async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=SHORT_TIMEOUT_S) as client:
+        with pytest.raises(kvstore.OutcomeUnknown, match="too old for a repeat to find out"):
+            await client.incr("k", idempotency_key="order-1")
+
+
 @pytest.mark.parametrize("write", quick_first(2, WRITES))
 @pytest.mark.parametrize("action", AMBIGUOUS_FAILURES, ids=case_id)
 @pytest.mark.usefixtures("short_release_timeout")
