@@ -28,6 +28,11 @@ from kvstore.tools.backup.chain import chain_entries, load_chain
 from kvstore.tools.backup.snapshot_client import accept_partial, restore
 from kvstore.tools.errors import describe_error, without_outcome
 
+REQUESTED_STATUS = (
+    "the cluster may have begun the restore, and then rejects requests for data until it is finished; "
+    "run the same command again"
+)
+"""The text for a signal that arrives before the response to the restore's first request."""
 UNFINISHED_STATUS = (
     "the cluster may have only a part of the backup, and rejects requests for data until the restore is finished; "
     "run the same command again, or keep the partial data with `kvstore restore --accept-partial`"
@@ -66,6 +71,7 @@ def restore_from(
 
     async def send() -> list[str]:
         async with BulkNodes(endpoints, options.credentials) as nodes:
+            signals.state.change_status = REQUESTED_STATUS
             await restore(nodes, chain, on_written, keep_tokens=keep_tokens)
             signals.state.change_status = "the backup is restored"
             return await _down_members(nodes)
@@ -81,8 +87,9 @@ def restore_from(
         with backup_errors_as_failures(), ProgressDisplay() as progress:
             down = signals.run(send())
     except (KvstoreError, CommandFailed) as error:
-        if signals.state.change_status:
+        if signals.state.change_status == UNFINISHED_STATUS:
             raise _interrupted_error(error) from None
+        signals.state.change_status = ""  # The error's own message says what happened.
         raise
     if down:
         note(

@@ -32,6 +32,7 @@ from kvstore.tools.backup.rotation import file_name
 from kvstore.tools.backup.snapshot_client import SnapshotDownload, restore
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.relay import Relay
 
 JSON = {"Content-Type": "application/json"}
 
@@ -249,6 +250,27 @@ def test_restore_rejects_a_cluster_whose_locks_were_used(single_node: ClusterHar
         # A restore would free the lock while the node still accepts the holder's fencing token.
         rejected = cli("restore", file)
         assert (rejected.code, "locks" in rejected.err, client.count("")) == (4, True, 0)
+
+
+def test_signal_before_the_first_response_reports_that_the_restore_may_have_begun(
+    single_node: ClusterHarness, tmp_path: Path
+) -> None:
+    with BackupWriter(tmp_path / "backup", BackupHeader("small", 1)) as writer:
+        writer.add_block([SnapshotEntry(b"k", 1, b"v", "text/plain")])
+        writer.finish()
+    with Relay(single_node.endpoints[0]) as relay:
+
+        def hold_the_response(request: bytes) -> bool:
+            if RESTORE.encode() in request:
+                relay.is_open.clear()
+            return False
+
+        relay.fail_after(hold_the_response)
+        with Cli([relay.address]).started("restore", str(tmp_path / "backup")) as process:
+            wait_until(lambda: not relay.is_open.is_set(), "the restore's first request")
+            process.terminate()
+            assert b"may have begun the restore" in process.communicate(timeout=30)[1]
+    assert Cli(single_node.endpoints)("restore", str(tmp_path / "backup")).json()["keys"] == 1
 
 
 def test_restore_that_fails_midway_reports_an_unknown_outcome(single_node: ClusterHarness, tmp_path: Path) -> None:

@@ -147,7 +147,8 @@ async def restore(context: RequestContext) -> Response:
             raise Problem(
                 "outcome-unknown", f"Restore interrupted: {reason}. It is safe to run it again.", outcome="unknown"
             ) from None
-        raise Problem("quorum-unavailable", f"Restore interrupted: {reason}. No key was written.") from None
+        detail = "This attempt wrote no key, but the cluster may reject requests for data until a restore has finished."
+        raise Problem("quorum-unavailable", f"Restore interrupted: {reason}. {detail} Run it again.") from None
     except SnapshotError as error:
         raise Problem("restore-refused", f"Restore rejected. {error}. {_effect_of_rejection(part)}.") from None
     return json_response({})
