@@ -162,7 +162,11 @@ class AsyncObserver:
         return self._begin().__await__()
 
     async def __aenter__(self) -> Self:
-        return await self._begin()
+        try:
+            return await self._begin()
+        except asyncio.CancelledError:
+            self._close_soon()  # Python calls __aexit__ only after __aenter__ has returned.
+            raise
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()

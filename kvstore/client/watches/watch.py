@@ -180,7 +180,11 @@ class AsyncWatch[Change_co: Event = Event, Existing_co: Event = Event]:
         return self.begin().__await__()
 
     async def __aenter__(self) -> Self:
-        return await self.begin()
+        try:
+            return await self.begin()
+        except asyncio.CancelledError:
+            self._close_soon()  # Python calls __aexit__ only after __aenter__ has returned.
+            raise
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()

@@ -104,6 +104,20 @@ async def test_cancelled_wait_loses_no_event(db: Client) -> None:
     assert [event async for event in watch] == []
 
 
+@pytest.mark.parametrize("kind", ["watch", "observer"])
+async def test_cancelled_entry_ends_the_stream(db: Client, key: str, kind: str) -> None:
+    async with pickle.loads(pickle.dumps(db)) as client:
+        stream = client.watch(key) if kind == "watch" else client.election(key).observe()
+        before = asyncio.all_tasks()
+        entry = asyncio.create_task(stream.__aenter__())
+        await asyncio.sleep(0)
+        (reader,) = asyncio.all_tasks() - before - {entry}
+        entry.cancel()
+        _, running = await asyncio.wait([entry, reader], timeout=30)
+        assert not running
+        assert [each async for each in stream] == []
+
+
 def test_watch_of_one_key_ignores_longer_keys(db: Client, key: str) -> None:
     db.put(key + "longer", "")
     with db.watch(key=key, initial=True) as watch:
