@@ -192,11 +192,21 @@ class ClockRules(WatchRules):
         """A key remembers the request ids that were made while the clocks were ahead."""
         with self._store_in_the_past() as (store, jump_s):
             client = store.connect()
-            for seconds in (0, jump_s, -jump_s):
+            endpoints = store.endpoints if store.is_cluster else ()
+            replicas = self.succeed(client.put, "key", "0", w="all").receipt.replicas
+            # A node that is no replica of the key, and is down during the jump, sees none of its ballots.
+            absent = [index for index in range(len(endpoints)) if f"n{index}" not in replicas]
+            for index in absent:
+                self.environment.run(store.stop_node(index))
+            for seconds in (jump_s / 2, jump_s / 2, -jump_s):
                 self._jump(seconds)
-                self.succeed(client.get, "another key")  # The client learns the new time from a response.
-                self.succeed(client.put, "key", "0")
-            for endpoint in store.endpoints if store.is_cluster else ():  # One of them may be no replica of the key.
+                for each in (client, store.connect()):  # A later write makes the key forget the other client's id.
+                    self.succeed(each.get, "another key")  # The client learns the new time from a response.
+                    self.succeed(each.put, "key", "0")
+            for index in absent:
+                self.environment.run(store.start_node(index))
+                self.environment.sleep(PAUSE_S)
+            for endpoint in endpoints:
                 client = store.connect(endpoints=endpoint, routing=False)
                 self.succeed(client.get, "another key")
                 self.succeed(client.put, "key", "0")
