@@ -6,9 +6,11 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from types import FunctionType
 
 import pytest
 
+from kvstore.client.mirrors import erasures
 from tests.specification.mutants import Mutant, load
 from tests.specification.quick_runs import EXAMPLES
 from tests.support.repository import ROOT
@@ -56,6 +58,17 @@ def test_every_mutant_fits_the_source_and_names_an_existing_run() -> None:
 def test_undefined_name_is_found_without_running_the_mutant(code: str) -> None:
     with pytest.raises(NameError, match="leaves renamed undefined"):
         in_policy_change(code).mutated_source()
+
+
+def test_function_with_annotations_is_patched_after_its_import(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise each mutant first passes all examples in a fork, and the campaign takes an hour longer."""
+    old = "return min(max(PAUSE_FACTOR * poll_s, PAUSE_S_MIN), PAUSE_S_MAX)"
+    mutant = Mutant("sample", "", "kvstore/client/mirrors/erasures.py", old, "return -1")
+    function = FunctionType(erasures.pause_after_s.__code__, vars(erasures))
+    by_line = {function.__code__.co_firstlineno: [function]}
+    monkeypatch.setattr("tests.specification.mutants.loaded_functions", lambda: by_line)
+    mutant.patch_function()
+    assert function(0) == -1
 
 
 @pytest.mark.extended

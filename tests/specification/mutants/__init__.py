@@ -73,7 +73,8 @@ class Mutant(NamedTuple):
         """Apply the mutant to a function that this process has already imported."""
         path, line = (ROOT / self.file).resolve(), self.changed_function()
         codes = _nested_code(compile(self.mutated_source(), path, "exec", dont_inherit=True))
-        new = next(code for code in codes if code.co_firstlineno == line and code.co_name.isidentifier())
+        named = (code for code in codes if code.co_name.isidentifier() and code.co_name != "__annotate__")
+        new = next(code for code in named if code.co_firstlineno == line)
         for function in loaded_functions()[line]:
             old = function.__code__
             if old.co_name == new.co_name and Path(old.co_filename).resolve() == path:
