@@ -85,12 +85,12 @@ class SiteRules(WriteRules):
     @step(when=lambda self: self.store.can_cut_off and not self.site, weight=0.7, has_caller=False)
     def restart_distant_node(self) -> None:
         """As soon as a restarted node is ready, the other nodes count it towards their quorums."""
-        with closing(type(self.store)(self.environment)) as store:
-            self.environment.run(store.stop_node(2))
-            self.environment.sleep(self.dice.uniform(0, 1))
-            delays_s, loses_data = self.dice.choice(REQUEST_DELAYS_S), self.dice.one_of(False, True)
-            self.environment.run(store.start_distant_node(2, *delays_s, loses_data=loses_data))
-            status = self.environment.run(_write_to_all_without_retry(store))
+        for delays_s in REQUEST_DELAYS_S:
+            with closing(type(self.store)(self.environment)) as store:
+                self.environment.run(store.stop_node(2))
+                self.environment.sleep(self.dice.uniform(0, 1))
+                self.environment.run(store.start_distant_node(2, *delays_s, loses_data=self.dice.one_of(False, True)))
+                status = self.environment.run(_write_to_all_without_retry(store))
             require(status == HTTPStatus.OK, "a write to all replicas failed although all nodes were ready", status)
 
     def _site_client(self) -> Any:
