@@ -30,7 +30,7 @@ SYNC_SHARE = 0.5
 WAITS_WITH_RENEWALS_MAX = 20
 """The renewals of a key with history can leave no quiet period that is long enough, so settle() then stops them."""
 WAITING_METHODS = ("next", "acquire")
-UNRECORDED_ERRORS = {"NotAllowed", "TooLarge", "QuotaExceeded", "LockHeld", "BadRequest"}
+UNRECORDED_ERRORS = {"BadFence", "NotAllowed", "TooLarge", "QuotaExceeded", "LockHeld", "BadRequest"}
 """As the response to a retry, these say nothing about the first attempt."""
 EXIT_CODES = {"NotAllowed": 7, "NotFound": 3, "BadRequest": 2, "ConditionFailed": 4}
 """The exit code of a command for each class of error."""
