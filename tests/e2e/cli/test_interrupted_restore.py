@@ -86,6 +86,23 @@ def test_every_node_rejects_data_requests_across_restarts_until_the_restore_is_r
         assert [call(cluster, name, "GET", "/v1/kv/b").body for name in cluster.names] == [b"saved"] * 4
 
 
+@pytest.mark.extended
+def test_restore_without_a_quorum_says_that_it_must_be_repeated(tmp_path: Path) -> None:
+    backup = backup_of_two_keys(tmp_path / "monday")
+    with ClusterHarness(tmp_path, 3) as cluster:
+        restore_only_the_first_key(cluster, "monday")
+        cluster.kill("n2", "n3")
+
+        response = call(cluster, "n1", "POST", "/v1/restore", backup="monday")
+
+        assert (response.status, response.code) == (503, "quorum-unavailable")
+        assert b"may reject requests for data until a restore has finished" in response.body
+        cluster.spawn("n2")
+        assert_rejects_data(cluster, "n1", "n2")
+        wait_until(lambda: Cli(cluster.endpoints)("restore", backup).code == 0, "the repeated restore")
+        assert call(cluster, "n1", "GET", "/v1/kv/b").body == b"saved"
+
+
 def test_operator_can_accept_the_partial_data(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1, replicas=1) as cluster:
         cli = Cli(cluster.endpoints)

@@ -37,6 +37,7 @@ def test_interrupted_command_reports_an_unknown_outcome_only_for_writes(
             out, err = process.communicate(timeout=60)
     assert (process.returncode, out) == (128 + signum, b""), err
     assert message in err.decode()
+    assert (b"retry only if applying it twice does no harm" in err) == bool(message)
     assert len(err.decode().split("\n")) <= 3, "stderr must not contain a traceback"
     assert message or not err.strip()
 

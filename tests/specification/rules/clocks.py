@@ -271,9 +271,10 @@ class ClockRules(WatchRules):
     def retry_safely_at_a_clock_that_is_ahead(self) -> None:
         """Request ids have the cluster's time, so a primary whose own clock is ahead must not take them for old."""
         with closing(self._target(self.environment)) as store:
-            plain, with_history, over_quota = clients = [
-                store.connect(endpoints=store.endpoints[0], routing=False) for _ in range(3)
+            plain, with_history, over_quota, replacing = clients = [
+                store.connect(endpoints=store.endpoints[0], routing=False) for _ in range(4)
             ]
+            self.succeed(plain.put, "large", large := "x" * 1000)  # It does not fit in a request log.
             self.succeed(plain.set_policy, "history", keep_versions=20)
             self.succeed(plain.set_policy, "quota/", keys_max=1)
             for client in clients:  # Each learns the time from a response.
@@ -282,6 +283,8 @@ class ClockRules(WatchRules):
                 self.environment.sleep(PAUSE_S)
                 counts = [self.succeed(plain.incr, "plain"), self.succeed(with_history.incr, "history")]
                 require(counts == [1, 1], "a write was not applied once", counts)
+                previous = self.succeed(replacing.getset, "large", "small")
+                require(previous.text == large, "a getset did not return the previous value", previous)
                 refusal = self.call(over_quota.put, "quota/second", "1")
                 require(isinstance(refusal, QuotaExceeded), "a write beyond a quota was not refused", refusal)
         self.note_outage()
