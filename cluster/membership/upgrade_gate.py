@@ -71,6 +71,11 @@ class UpgradeGate:
         assumed = dict.fromkeys(self._topology().by_node_id, 1) if self.is_open else {}
         self._update(assumed | self.generations)
 
+    @property
+    def has_had_previous_release(self) -> bool:
+        """Whether a member has, or has had, PREVIOUS_PROTOCOL."""
+        return max(self.generations.values(), default=1) > 1
+
     def reaches_previous_release(self) -> bool:
         """Return True if a member with PREVIOUS_PROTOCOL is up."""
         return any(self._is_alive(node) for node, protocol in self.protocols.items() if protocol == PREVIOUS_PROTOCOL)
@@ -92,7 +97,7 @@ class UpgradeGate:
         self._apply(generations)
         if self.generations != before:
             self._store(msgspec.json.encode(self.generations))
-            if max(self.generations.values(), default=1) > 1:
+            if self.has_had_previous_release:
                 self.on_release_change(was_open)
 
     def _apply(self, generations: dict[int, int]) -> None:

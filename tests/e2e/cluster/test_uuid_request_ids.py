@@ -121,3 +121,35 @@ def test_retry_at_a_node_of_the_other_release_is_not_applied_again(tmp_path: Pat
         write_at("n1")
         write_at("n2")
         retry_everywhere(refusing="n1")  # It finds the claims of the writes from around its rollback.
+
+
+def restart_with_a_wrong_clock_and_correct_it(cluster: ClusterHarness, name: str, offset_ms: int) -> None:
+    (clock := cluster.directory / "clock").write_text(str(offset_ms))
+    cluster.node_environment[name] = {"KVSTORE_TEST_CLOCK": str(clock)}
+    assert cluster.terminate(name) == 0
+    cluster.spawn(name)
+    wait_until(lambda: "Clock skew" in str(cluster.unready_reason(name)), "the node to notice its clock")
+    clock.unlink()
+    cluster.wait_ready()
+
+
+def test_node_that_started_with_its_clock_behind_recognizes_a_write_from_before_the_upgrade(tmp_path: Path) -> None:
+    with MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore") as cluster:
+        first = send(cluster, "POST incr/n", uuid := uuid7(), "n1")
+        for name in reversed(cluster.names):
+            cluster.switch_release(name)
+
+        restart_with_a_wrong_clock_and_correct_it(cluster, "n1", -3_600_000)
+
+        assert send(cluster, "POST incr/n", uuid, "n1").json()["version"] == first.json()["version"]
+        assert read(cluster, "n").body == b"1"
+
+
+def test_previous_release_replays_the_write_of_a_node_that_started_with_its_clock_ahead(tmp_path: Path) -> None:
+    with MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore") as cluster:
+        cluster.switch_release("n1")
+        restart_with_a_wrong_clock_and_correct_it(cluster, "n1", 3_600_000)
+
+        first = send(cluster, "POST incr/n", uuid := uuid7(), "n1")
+
+        assert send(cluster, "POST incr/n", uuid, "n2").json().get("version") == first.json()["version"]
