@@ -213,7 +213,7 @@ class PolicyEnforcer:
         """Run a single write as a transaction, whose record recognises retries in place of the key's request log."""
         ((key, operation),) = request.operations
         if self._services.context.ballots.cluster_time_ms() - request_id.created_ms > retries.RETENTION_MS:
-            return Unknown(request.needed, 0, (), None)
+            return Unknown(request.needed, 0, (), None, is_id_forgotten=True)
         if self._is_in_transition(key, request_id):
             deadline_s = self._now_s() + request.timeout_s
             found = await self._coordinator.read(ReadRequest(key, Level.STRONG, request.needed, request.timeout_s / 2))

@@ -91,7 +91,7 @@ class QuotaGuard:
             if retries.look_up(found.record, request_id) is not retries.RequestStatus.NEW:
                 return Charge()
             if self._services.context.ballots.cluster_time_ms() - request_id.created_ms > retries.RETENTION_MS:
-                return Unknown(request.needed, 0, (), None)
+                return Unknown(request.needed, 0, (), None, is_id_forgotten=True)
             idempotency_key = idempotency_key_of(key, request_id)
         if idempotency_key is None:
             return None

@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 
+from kvstore.api.idempotency import request_ids
 from kvstore.cluster.protocol.writes import retries
 from kvstore.storage.ballot import parse_version, unix_ms_of
 from tests.integration.kvstore.server.http.probes import wait_until
@@ -124,6 +125,17 @@ async def test_wrong_clock_gets_an_error_that_names_it(node, line):
         assert "correct the client's clock" in refused.json["detail"]
     assert not node.records
     assert (await send(node, line, uuid7(-60_000), LARGE)).status == 200
+
+
+@pytest.mark.parametrize("policy", [{"keep_versions": 3}, {"keys_max": 1}], ids=str)
+@pytest.mark.parametrize("line", ["PUT /v1/kv/k2", "POST /v1/incr/k2"])
+async def test_old_request_id_of_the_python_client_is_reported_as_forgotten_under_a_policy(node, policy, line):
+    assert (await node.request("PUT", "/v1/policies?prefix=k", json=policy)).status == 200
+    assert (await node.request("PUT", "/v1/kv/k1", data=b"1")).status == 200
+    old = request_ids.to_idempotency_key(1, 0, node.view.cluster_time_ms() - retries.RETENTION_MS - 1, 0)
+    refused = await send(node, line, old)
+    assert (refused.status, refused.json.get("forgotten")) == (504, True), refused.body
+    assert b"k2" not in node.records
 
 
 async def test_clock_that_is_ahead_delays_its_own_write_and_moves_no_version_ahead(node):
