@@ -22,7 +22,7 @@ from kvstore.cli.common.terminal.output import note, show_fields
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
-from kvstore.errors import KvstoreError
+from kvstore.errors import KvstoreError, OutcomeUnknown
 from kvstore.server.auth import tokens
 from kvstore.tools.backup.chain import chain_entries, load_chain
 from kvstore.tools.backup.snapshot_client import accept_partial, restore
@@ -32,7 +32,7 @@ REQUESTED_STATUS = (
     "the cluster may have begun the restore, and then rejects requests for data until it is finished; "
     "run the same command again"
 )
-"""The text for a signal that arrives before the response to the restore's first request."""
+"""The cluster's state while the restore's first request has had no response."""
 UNFINISHED_STATUS = (
     "the cluster may have only a part of the backup, and rejects requests for data until the restore is finished; "
     "run the same command again, or keep the partial data with `kvstore restore --accept-partial`"
@@ -87,8 +87,8 @@ def restore_from(
         with backup_errors_as_failures(), ProgressDisplay() as progress:
             down = signals.run(send())
     except (KvstoreError, CommandFailed) as error:
-        if signals.state.change_status == UNFINISHED_STATUS:
-            raise _interrupted_error(error) from None
+        if signals.state.change_status == UNFINISHED_STATUS or isinstance(error, OutcomeUnknown):
+            raise _interrupted_error(error, signals.state.change_status) from None
         signals.state.change_status = ""  # The error's own message says what happened.
         raise
     if down:
@@ -128,8 +128,8 @@ def accept_partial_restore(options: CliOptions) -> None:
     show_fields({"accepted": accepted}, options.output)
 
 
-def _interrupted_error(error: KvstoreError | CommandFailed) -> CommandFailed:
-    """Return the error for a restore that failed after it had begun to write.
+def _interrupted_error(error: KvstoreError | CommandFailed, status: str) -> CommandFailed:
+    """Return the error for a restore that failed after it may have begun.
 
     `error` alone would mislead the user: it describes only the last request, and may say that nothing was written.
     """
@@ -139,4 +139,4 @@ def _interrupted_error(error: KvstoreError | CommandFailed) -> CommandFailed:
         cause = "; ".join(f"{endpoint}: {reason}" for endpoint, reason in tried.items())
     else:
         cause = f"its last request failed with: {without_outcome(describe_error(error))}"
-    return CommandFailed(f"The restore was interrupted ({cause})\nkvstore: {UNFINISHED_STATUS}", ExitCode.UNKNOWN)
+    return CommandFailed(f"The restore was interrupted ({cause})\nkvstore: {status}", ExitCode.UNKNOWN)

@@ -273,6 +273,20 @@ def test_signal_before_the_first_response_reports_that_the_restore_may_have_begu
     assert Cli(single_node.endpoints)("restore", str(tmp_path / "backup")).json()["keys"] == 1
 
 
+def test_lost_first_response_reports_that_the_restore_may_have_begun(
+    single_node: ClusterHarness, tmp_path: Path
+) -> None:
+    with BackupWriter(tmp_path / "backup", BackupHeader("empty", 1)) as writer:
+        writer.finish()
+    with Relay(single_node.endpoints[0]) as relay:
+        refusal = b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n"
+        relay.fail_after(lambda request: RESTORE.encode() in request, then=refusal)
+        failed = Cli([relay.address])("restore", str(tmp_path / "backup"))
+    assert (failed.code, "may have begun the restore" in failed.err) == (6, True), failed.err
+    assert "does no harm" not in failed.err
+    assert Cli(single_node.endpoints)("restore", str(tmp_path / "backup")).code == 0
+
+
 def test_restore_that_fails_midway_reports_an_unknown_outcome(single_node: ClusterHarness, tmp_path: Path) -> None:
     with BackupWriter(tmp_path / "backup", BackupHeader("odd", 1)) as writer:
         writer.add_block([SnapshotEntry(b"large", 1, bytes(1 << 20), "text/plain")])
