@@ -99,7 +99,11 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         return self._pickled_as
 
     async def __aenter__(self) -> Self:
-        await self._open_store()
+        try:
+            await self._open_store()
+        except asyncio.CancelledError:
+            self._close_soon()  # Python calls __aexit__ only after __aenter__ has returned.
+            raise
         return self
 
     async def __aexit__(self, *_: object) -> None:

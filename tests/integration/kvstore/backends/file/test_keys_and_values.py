@@ -167,6 +167,16 @@ async def test_cancelled_call_on_a_busy_file_logs_nothing(
     assert not caplog.records
 
 
+async def test_client_whose_entry_is_cancelled_ends_its_thread(path: Path) -> None:
+    client, before = kvstore.open_async(path), set(threading.enumerate())
+    entry = asyncio.create_task(client.__aenter__())
+    await asyncio.sleep(0)
+    (thread,) = set(threading.enumerate()) - before
+    entry.cancel()
+    await asyncio.to_thread(thread.join, 30)
+    assert (entry.cancelled(), thread.is_alive()) == (True, False)
+
+
 def test_foreign_file_and_memory_path_are_rejected(path: Path) -> None:
     path.write_text("not a database")
     with kvstore.open(path) as db, pytest.raises(kvstore.BadRequest, match="Nothing was changed") as caught:
