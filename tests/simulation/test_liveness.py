@@ -40,6 +40,7 @@ PASSING = (
     (EQUALLY_SLOW, 1063),  # A commit reaches a distant primary whose own copy of an intent is not on disk yet.
     ("starved process", 1340),  # A starved member always reports too late that its lock waiter has left.
     ("stalling disk", 1158),  # Each stall ends before a round trip to the farthest member can confirm it.
+    ("starved process", 1280),  # A member is back just before an acquisition, and its abandoned waiter is first.
 )
 
 

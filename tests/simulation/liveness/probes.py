@@ -12,9 +12,10 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any
 
+from kvstore.cluster.locks.manager import CONFIRM_TIMEOUT_S
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.locks.outcomes import LockGranted, LockReleased
-from kvstore.cluster.model.locks.state import LockRequest, token_digest
+from kvstore.cluster.model.locks.state import LockRequest, lock_key, token_digest
 from kvstore.cluster.model.operations import OperationResult
 from kvstore.cluster.model.requests import Conflict, ListOk, ListRequest, ReadOk, WriteOk
 from kvstore.cluster.node import ClusterNode
@@ -271,7 +272,8 @@ class Probes:
     async def _pass_lock_around(self, lock: str) -> None:
         """Acquire, renew and release the lock through each host. Each holder but the first has to wait for it."""
         hosts = self._random.sample(self._hosts, len(self._hosts))
-        token = await self._acquire(hosts[0], lock, "lock acquisition", 0.0)
+        asking_s = CONFIRM_TIMEOUT_S if self._has_abandoned_waiter(lock) else 0.0
+        token = await self._acquire(hosts[0], lock, "lock acquisition", 0.0, asking_s)
         for host, next_host in zip(hosts, [*hosts[1:], None], strict=True):
             if next_host is None:
                 await self._renew_and_release(host, lock, token)
@@ -279,9 +281,14 @@ class Probes:
                 waiting = self._acquire(next_host, lock, "lock waiter", 3 * self._limit_s)
                 token, _ = await asyncio.gather(waiting, self._renew_and_release(host, lock, token))
 
-    async def _acquire(self, host: int, lock: str, operation: str, wait_s: float) -> bytes:
+    def _has_abandoned_waiter(self, lock: str) -> bool:
+        """A manager skips the waiters of a node that is down, and must ask about them first once that node is back."""
+        managers = (self._world.machines[host].process.node.locks.manager for host in self._hosts)
+        return any((managed := manager._locks.get(lock_key(lock))) and managed.queue for manager in managers)
+
+    async def _acquire(self, host: int, lock: str, operation: str, wait_s: float, extra_s: float = 0.0) -> bytes:
         world, timeout_s = self._world, self._timeout_s
-        client = self._client(host, operation, extra_s=wait_s)
+        client = self._client(host, operation, extra_s=wait_s + extra_s)
         request = LockRequest(client.name, token_digest(client._new_value()), PROBE_LEASE_MS)
         requested_at = world.history.timestamp(world.loop.time())
         granted = await client.call(
