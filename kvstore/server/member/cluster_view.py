@@ -83,6 +83,13 @@ class MemberView(msgspec.Struct, frozen=True):
     """
 
 
+class _Moment(msgspec.Struct, frozen=True):
+    """One moment by the cluster's clock and by this node's monotonic clock."""
+
+    unix_ms: int
+    monotonic_s: float
+
+
 class ClusterView:
     """This node's current view of the cluster. Every method returns from memory and never blocks."""
 
@@ -116,8 +123,9 @@ class ClusterView:
         """This node's copy of the policies, which it has even while it is not serving."""
         self.restore_status = cluster.restore_status
         self.cluster_time_ms = cluster.ballots.cluster_time_ms
-        self._note_mixed_for(GATE_LAG_MS if self.gate.has_had_previous_release else 0)
-        self._open_until_s = self._clock.monotonic_s()
+        self._mixed_until = self._moment_in(GATE_LAG_MS if self.gate.has_had_previous_release else 0)
+        # The wall clock is not checked yet. If it were ahead, the previous release would refuse retries for that long.
+        self._open_until = _Moment(0, self._clock.monotonic_s())
         self.gate.on_release_change = self._note_release_change
         store = partial(cluster.commits.set_metadata, HTTP_ADDRESSES)
         self._addresses = KnownAddresses(cluster.engine.metadata.get(HTTP_ADDRESSES), state.topology, store)
@@ -131,29 +139,29 @@ class ClusterView:
 
     def _note_release_change(self, was_open: bool) -> None:
         """Allow a margin, because the previous release accepts a UUID from a client whose clock is far ahead."""
-        self._note_mixed_for(RETENTION_MS)
+        self._mixed_until = self._moment_in(RETENTION_MS)
         if was_open:
-            self._open_until_s = self._clock.monotonic_s() + GATE_LAG_MS / 1000
+            self._open_until = self._moment_in(GATE_LAG_MS)
 
-    def _note_mixed_for(self, ms: int) -> None:
-        self._mixed_until_ms = self.cluster_time_ms() + ms
-        self._mixed_until_s = self._clock.monotonic_s() + ms / 1000
+    def _moment_in(self, ms: int) -> _Moment:
+        return _Moment(self.cluster_time_ms() + ms, self._clock.monotonic_s() + ms / 1000)
+
+    def _latest_date_ms(self, moment: _Moment) -> int:
+        """Date a moment by the cluster's time then or now, whichever is later.
+
+        This node's clock may have been behind then. If the clocks were set back since, ids from before keep their time.
+        """
+        from_now_ms = int(1000 * (moment.monotonic_s - self._clock.monotonic_s()))
+        return max(moment.unix_ms, self.cluster_time_ms() + from_now_ms)
 
     @property
     def mixed_until_ms(self) -> int:
-        """A node of the previous release may have had an attempt of a request whose id has a time up to this one.
-
-        It does not fall if the clocks are set back, because ids from before that keep their time.
-        """
-        return max(self._mixed_until_ms, self._cluster_time_at(self._mixed_until_s))
-
-    def _cluster_time_at(self, monotonic_s: float) -> int:
-        """Date a moment by the cluster's present time, because this node's clock may have been wrong back then."""
-        return self.cluster_time_ms() + int(1000 * (monotonic_s - self._clock.monotonic_s()))
+        """A node of the previous release may have had an attempt of a request whose id has a time up to this one."""
+        return self._latest_date_ms(self._mixed_until)
 
     def runs_with_previous_release(self, since_ms: int) -> bool:
         """Return True if a member of the previous release is up, and no node's gate has been open since this time."""
-        return since_ms > self._cluster_time_at(self._open_until_s) and self.gate.reaches_previous_release()
+        return since_ms > self._latest_date_ms(self._open_until) and self.gate.reaches_previous_release()
 
     def mark_started(self) -> None:
         """Begin the periods PEER_WAIT_S and DNS_WAIT_S, in which this node's readiness waits for its peers."""

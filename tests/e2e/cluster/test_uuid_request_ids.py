@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S
+from kvstore.server.member.cluster_view import GATE_LAG_MS
 from tests.e2e.cluster.mixed_cluster import PREVIOUS_RELEASE, MixedCluster, unpack_release
 from tests.e2e.cluster.skewed_cluster import SkewedCluster
 from tests.support.cluster_harness import ClusterHarness, wait_until
@@ -153,3 +154,21 @@ def test_previous_release_replays_the_write_of_a_node_that_started_with_its_cloc
         first = send(cluster, "POST incr/n", uuid := uuid7(), "n1")
 
         assert send(cluster, "POST incr/n", uuid, "n2").json().get("version") == first.json()["version"]
+
+
+def test_write_from_before_a_rollback_is_recognized_after_the_clocks_are_set_back(tmp_path: Path) -> None:
+    ahead_ms = 2 * GATE_LAG_MS
+    (clock := tmp_path / "clock").write_text(str(ahead_ms))
+    cluster = MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore")
+    cluster.old.clear()
+    cluster.node_environment = {name: {"KVSTORE_TEST_CLOCK": str(clock)} for name in cluster.names}
+    with cluster:
+        first = send(cluster, "POST incr/n", uuid := uuid7(ahead_ms), "n2")
+        cluster.switch_release("n1")
+
+        clock.unlink()
+        wait_until(lambda: uuid7() > uuid, "the clocks to reach the time in the UUID again", 60)
+        cluster.wait_ready()
+
+        assert send(cluster, "POST incr/n", uuid, "n2").json()["version"] == first.json()["version"]
+        assert read(cluster, "n").body == b"1"
