@@ -345,9 +345,12 @@ async def test_idle_waiter_learns_nothing_of_the_queue_but_its_predecessor(etcd:
             lock = client.lock("busy")
             waiting = asyncio.create_task(lock.acquire())
             await renewals(1)
+            # The client's first commit starts a sweep, which lists all locks and then the fencing tokens.
+            fences = to_base64(layout.FENCES.decode()).encode()
+            await asyncio.to_thread(wait_until, lambda: fences in relay.from_clients, "the sweep to pass the locks")
             relay.from_server.clear()
             later = queue_up("c")
-            await renewals(3)
+            await renewals(relay.from_clients.count(b"keepalive") + 2)
             assert [key in relay.from_server for key in (first, predecessor, later)] == [False, True, False]
             for key in (first, predecessor):
                 etcd.call("kv/deleterange", key=key.decode())
