@@ -15,6 +15,7 @@ SEED = "1"
 
 @pytest.mark.extended
 @pytest.mark.cluster
+@pytest.mark.alone  # Four nodes and all workloads need nearly two cores, or the join misses its deadline.
 @pytest.mark.timeout(600)
 def test_run_with_a_join_and_a_leave_is_valid(tmp_path: Path) -> None:
     result = Cli([])(
