@@ -32,8 +32,8 @@ from kvstore.storage.ballot import ballot_of
 from kvstore.storage.ranges import KeyRange
 
 NEEDS_ALL = (
-    "a listing must read all replicas, because its session is too large to name its keys; "
-    "get the keys one by one, or start a new session"
+    "a listing must read all replicas, because its session is too large to name its keys, "
+    "or began with another token or secret; get the keys one by one, or start a new session"
 )
 VERSION_LOST = (
     "Version lost: the store does not have a version that the session has seen of a key in this range. The store was "
