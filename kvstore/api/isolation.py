@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from kvstore.api.parsers.addresses import DEFAULT_ENDPOINTS
 
+STORE_VARIABLES = ("KVSTORE_ENDPOINTS", "KVSTORE_FILE")
 VARIABLE = "PYTEST_KVSTORE_ENDPOINTS"
 """The variable that passes the temporary store to subprocesses. It survives a test that unsets KVSTORE_* variables."""
 
@@ -39,10 +40,11 @@ def is_isolated_test_running() -> bool:
 
 
 def default_endpoints() -> str:
-    """Return the address to use when KVSTORE_ENDPOINTS is unset or empty."""
+    """Return the address to use when no variable selects a store."""
     return temporary_store() or DEFAULT_ENDPOINTS
 
 
-def configured_endpoints(environ: Mapping[str, str]) -> str:
-    """Return the address for a client that was given none."""
-    return default_endpoints() if state.is_importing else environ.get("KVSTORE_ENDPOINTS") or default_endpoints()
+def store_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that select the store of a client without an address. An empty one counts as unset."""
+    variables = {name: value for name in STORE_VARIABLES if (value := environ.get(name))}
+    return variables if variables and not state.is_importing else {"KVSTORE_ENDPOINTS": default_endpoints()}

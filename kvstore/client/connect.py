@@ -36,9 +36,9 @@ def connect(
     Args:
         endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each address has the form
             `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Use `file:PATH` for a local file, and
-            `etcd://HOST,HOST` for etcd (see docs/guides/backends.md). The default is the environment variable
-            `KVSTORE_ENDPOINTS` or, if that is unset or empty, the nodes of `kvstore dev`, at 127.0.0.1 on ports 7001 to
-            7003.
+            `etcd://HOST,HOST` for etcd (see docs/guides/backends.md). The default is the address in
+            `KVSTORE_ENDPOINTS` or the file in `KVSTORE_FILE`. If both variables are unset or empty, it is the nodes of
+            `kvstore dev`, at 127.0.0.1 on ports 7001 to 7003.
         timeout: The default time limit of each call, including retries: seconds, a `timedelta` or text such as "5s".
         consistency: The default consistency level of each call: "strong", "weak" or "eventual". With None, the nodes'
             default level applies.
@@ -63,7 +63,8 @@ def connect(
         A synchronous client, which any number of threads can share.
 
     Raises:
-        ValueError: An address or an environment variable is invalid, or a token or TLS file cannot be used.
+        ValueError: An address or an environment variable is invalid, the two variables select different stores, or a
+            token or TLS file cannot be used.
     """
     credentials = Credentials.resolve(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
     store = _create_store(endpoints, credentials, timeout, follow_members, routing=routing, idempotent=idempotent)
@@ -91,9 +92,9 @@ def connect_async(
     Args:
         endpoints: The addresses of one or more nodes, as a list or a comma-separated string. Each address has the form
             `http://HOST:PORT`, `https://HOST:PORT` or `HOST:PORT`. Use `file:PATH` for a local file, and
-            `etcd://HOST,HOST` for etcd (see docs/guides/backends.md). The default is the environment variable
-            `KVSTORE_ENDPOINTS` or, if that is unset or empty, the nodes of `kvstore dev`, at 127.0.0.1 on ports 7001 to
-            7003.
+            `etcd://HOST,HOST` for etcd (see docs/guides/backends.md). The default is the address in
+            `KVSTORE_ENDPOINTS` or the file in `KVSTORE_FILE`. If both variables are unset or empty, it is the nodes of
+            `kvstore dev`, at 127.0.0.1 on ports 7001 to 7003.
         timeout: The default time limit of each call, including retries: seconds, a `timedelta` or text such as "5s".
         consistency: The default consistency level of each call: "strong", "weak" or "eventual". With None, the nodes'
             default level applies.
@@ -118,7 +119,8 @@ def connect_async(
         An asynchronous client, for use on one event loop at a time.
 
     Raises:
-        ValueError: An address or an environment variable is invalid, or a token or TLS file cannot be used.
+        ValueError: An address or an environment variable is invalid, the two variables select different stores, or a
+            token or TLS file cannot be used.
     """
     credentials = Credentials.resolve(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
     store = _create_store(endpoints, credentials, timeout, follow_members, routing=routing, idempotent=idempotent)

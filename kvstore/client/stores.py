@@ -9,9 +9,11 @@ Each backend is imported only when it is needed, so that a program does not load
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping
+from urllib.parse import quote
 
-from kvstore.api.isolation import configured_endpoints
+from kvstore.api.isolation import store_variables
 from kvstore.api.parsers.addresses import as_address_list, backend_kind, parse_endpoints, parse_file_address
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.store import TIMEOUT_S, Store
@@ -20,18 +22,39 @@ from kvstore.backends.store import TIMEOUT_S, Store
 def resolve_address(
     address: str | Iterable[str] | None, environ: Mapping[str, str], credentials: Credentials = NO_CREDENTIALS
 ) -> str | Iterable[str]:
-    """Return the given address, or else KVSTORE_ENDPOINTS, or else the addresses of `kvstore dev`.
+    """Return the given address, or else that of the store which the commands would use in this environment.
 
-    An empty variable counts as unset, as it does for the command line. If the variable is used and is invalid, raise a
-    ValueError that names it.
+    If a variable is used and is invalid, raise a ValueError that names it.
     """
     if address is not None:
         return address
-    address = configured_endpoints(environ)
+    address = address_in(store_variables(environ))
     try:
         member_addresses(address, credentials)
     except ValueError as error:
         raise ValueError(f"KVSTORE_ENDPOINTS: {error}") from None
+    return address
+
+
+def address_in(variables: Mapping[str, str]) -> str:
+    """Return the address that KVSTORE_ENDPOINTS or KVSTORE_FILE gives. Raise ValueError if they disagree."""
+    if "KVSTORE_FILE" not in variables:
+        return variables["KVSTORE_ENDPOINTS"]
+    from kvstore.api.parsers.text_values import any_path  # noqa: PLC0415 - slow to import
+
+    try:
+        path = any_path(variables["KVSTORE_FILE"])
+    except ValueError as error:
+        raise ValueError(f"Invalid KVSTORE_FILE: {error}.") from None
+    if str(path) == ":memory:":
+        raise ValueError("Invalid KVSTORE_FILE: the value must be the path of a file on disk.")
+    if (address := variables.get("KVSTORE_ENDPOINTS")) is None:
+        return "file://" + quote(str(path.absolute()), errors="surrogateescape")
+    if backend_kind(address) != "file" or os.path.abspath(parse_file_address(address)) != os.path.abspath(path):
+        raise ValueError(
+            "Conflicting variables: KVSTORE_FILE and KVSTORE_ENDPOINTS select different stores. "
+            "Unset one of them, or pass an address."
+        )
     return address
 
 

@@ -12,10 +12,11 @@ from kvstore.api import isolation
 from kvstore.api.parsers.addresses import as_address_list, backend_kind, parse_file_address, split_addresses
 from kvstore.backends.credentials import FILE_SETTINGS, VARIABLES, absolute_path
 from kvstore.client.relative_paths import absolute_variables
+from kvstore.client.stores import address_in
 
 
 class Connection:
-    """Holds the client of an adapter. Without an address, the client follows changes of `KVSTORE_ENDPOINTS`.
+    """Holds the client of an adapter. Without an address, the client follows the store that the environment selects.
 
     A framework creates an adapter once, often on import, but the pytest fixtures give each test a new store. An adapter
     that kept its first address would write to the store of an earlier test, or to the developer's real store.
@@ -50,7 +51,7 @@ class Connection:
         if self._own_client is not None and not (self._is_project_setting and isolation.temporary_store()):
             return self._own_client
         follower = self._follower
-        if follower is None or follower[0] != isolation.configured_endpoints(os.environ):
+        if follower is None or follower[0] != isolation.store_variables(os.environ):
             # Other threads may still use the old client. It closes itself when it is garbage collected.
             follower = self._follower = self._connect()
         return follower[1]
@@ -62,18 +63,19 @@ class Connection:
         if self._follower is not None:
             self._follower[1].close()
 
-    def _connect(self) -> tuple[str, kvstore.Client]:
-        """Return the address from the environment and a new client for it. Threads replace the two as one pair."""
-        address = isolation.configured_endpoints(os.environ)
+    def _connect(self) -> tuple[dict[str, str], kvstore.Client]:
+        """Return the variables that select the store, and a new client for it. Threads replace the two as one pair."""
+        variables = isolation.store_variables(os.environ)
         options = dict(self._options)
         has_token = options.get("token") is not None or os.environ.get(VARIABLES["token"])
         for name in FILE_SETTINGS:
             if options.get(name) is None and not (name == "token_file" and has_token):
                 options[name] = self._first_paths.get((VARIABLES[name], os.environ.get(VARIABLES[name], "")))
-        first_path = self._first_paths.get(("KVSTORE_ENDPOINTS", address))
-        client = kvstore.connect(first_path, **options)
-        self.store_names[client] = _store_name(first_path or address)
-        return address, client
+        absolute = {name: self._first_paths.get((name, value), value) for name, value in variables.items()}
+        address = address_in(absolute)
+        client = kvstore.connect(None if absolute == variables else address, **options)
+        self.store_names[client] = _store_name(address)
+        return variables, client
 
 
 def _store_name(address: str | Iterable[str]) -> str:

@@ -107,7 +107,7 @@ def parse_file_address(address: str | Iterable[str]) -> str:
     if path in ("", "//", ":memory:"):
         raise ValueError(f"Invalid address {first!r}: it does not name a file. Use file:PATH, such as file:app.db.")
     if path.startswith("//"):
-        path = unquote(re.sub("^//(localhost(?=/))?", "", path))
+        path = unquote(re.sub("^//(localhost(?=/))?", "", path), errors="surrogateescape")
         if sys.platform == "win32":
             path = re.sub("^/(?=[A-Za-z]:)", "", path)  # file:///C:/app.db
     return os.path.expanduser(path)

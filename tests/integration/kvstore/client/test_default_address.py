@@ -17,7 +17,7 @@ async def test_clients_without_an_address_use_the_variable(tmp_path: Path, monke
         assert (await same.exists("k"), await other.exists("k")) == (True, False)
 
 
-@pytest.mark.parametrize("environ", [{}, {"KVSTORE_ENDPOINTS": ""}])
+@pytest.mark.parametrize("environ", [{}, {"KVSTORE_ENDPOINTS": "", "KVSTORE_FILE": ""}])
 def test_without_the_variable_the_client_has_the_default_of_the_command_line(environ: dict[str, str]) -> None:
     assert resolve_address(None, environ) == CliOptions().address
 
@@ -36,3 +36,13 @@ def test_the_error_for_an_invalid_variable_names_it(value: str, monkeypatch: pyt
     monkeypatch.setenv("KVSTORE_ENDPOINTS", value)
     with pytest.raises(ValueError, match=r"^KVSTORE_ENDPOINTS: "):
         kvstore.connect()
+
+
+@pytest.mark.parametrize("value", [" ", '""', ":memory:"])
+def test_the_error_for_an_invalid_file_variable_names_it(value: str) -> None:
+    with pytest.raises(ValueError, match=r"^Invalid KVSTORE_FILE: "):
+        resolve_address(None, {"KVSTORE_FILE": value})
+
+
+def test_an_address_overrides_variables_that_disagree() -> None:
+    assert resolve_address("file:own.db", {"KVSTORE_FILE": "a.db", "KVSTORE_ENDPOINTS": "file:b.db"}) == "file:own.db"
