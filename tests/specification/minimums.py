@@ -67,6 +67,7 @@ ON_SLOW_STORES = {
 ONLY_ON_NODES = {
     "lose_response_to_a_write",
     "lose_response_to_a_lock_request",
+    "retry_after_a_long_outage",
     "exceed_token_rate",
     "use_cache_during_outage",
     "rotate_backups",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct
@@ -13,11 +12,7 @@ from kvstore.backends.cluster.transport.messages import READ_METHODS, NodeRespon
 from kvstore.errors import KvstoreError
 
 UNDRAWN_KEY = GENERATED_KEY_PREFIX
-"""Stands for a random idempotency key until an attempt needs one. Most writes get a request id instead."""
-
-
-def random_idempotency_key() -> str:
-    return GENERATED_KEY_PREFIX + os.urandom(16).hex()
+"""Stands for a generated idempotency key until an attempt needs one. Most writes get a request id instead."""
 
 
 class Request(Struct, frozen=True):

@@ -101,7 +101,8 @@ class EngineBatch:
             raise
         except KvstoreError as error:
             failure = error
-            if isinstance(error, OutcomeUnknown):  # The caller needs the key of the batch, not that of this commit.
+            # The caller needs the key of the batch, not that of this commit.
+            if isinstance(error, OutcomeUnknown) and "forgotten" not in error.fields:
                 failure = self.call.unknown_outcome_error(self.idempotency_key)
                 failure.__cause__ = error
             self._failures.append(failure)

@@ -171,14 +171,17 @@ class EngineCall:
         return revision
 
     @contextmanager
-    def writing(self, idempotency_key: str | None = None) -> Iterator[None]:
-        """Wrap a call's commits, and turn any error into OutcomeUnknown once a commit may have been applied."""
+    def writing(self, idempotency_key: Callable[[], str | None] = lambda: None) -> Iterator[None]:
+        """Wrap a call's commits, and turn any error into OutcomeUnknown once a commit may have been applied.
+
+        `idempotency_key` returns the key with which the caller can then repeat the write.
+        """
         try:
             yield
         except errors.KvstoreError as error:
-            if not self.is_outcome_unknown:
+            if not self.is_outcome_unknown or "forgotten" in error.fields:
                 raise
-            raise self.unknown_outcome_error(idempotency_key) from error
+            raise self.unknown_outcome_error(idempotency_key()) from error
 
     def unknown_outcome_error(self, idempotency_key: str | None) -> errors.OutcomeUnknown:
         """Return the error for a write that the engine has not confirmed. It tells the caller how to find out more."""

@@ -3,6 +3,10 @@
 A write commits its record atomically with its data, on the condition that the record does not exist yet. At most one
 attempt of the write can therefore be applied, however late the other attempts arrive. The record says which attempt was
 applied.
+
+Once an attempt may have been applied, all later attempts attach the record to the same lease. When that lease ends, the
+record is deleted, but no attempt can commit any more either. A generated key names the lease, so this also holds for a
+retry in another call.
 """
 
 from __future__ import annotations
@@ -13,12 +17,15 @@ from typing import Annotated, Any
 
 import msgspec
 
+from kvstore.api.failures.retry_advice import RETRY_ONLY_IF_HARMLESS
+from kvstore.api.idempotency import generated_keys
 from kvstore.api.idempotency.fingerprints import fingerprint, require_same
 from kvstore.backends import local_ops
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
 from kvstore.backends.engines.engine import Cell, Write
-from kvstore.errors import NotAllowed
+from kvstore.backends.engines.leases import LeaseCache
+from kvstore.errors import NotAllowed, OutcomeUnknown
 
 _Hex = Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{2})*$")]
 
@@ -41,6 +48,10 @@ A constant is enough, because the hash of the whole batch is checked before any 
 """
 
 
+def _record_key(idempotency_key: str) -> bytes:
+    return layout.IDEMPOTENCY + layout.digest(idempotency_key.encode()).encode()
+
+
 class IdempotencyRecord:
     """The stored result of one write, kept under its idempotency key so that a retry is not applied twice."""
 
@@ -50,13 +61,16 @@ class IdempotencyRecord:
         """Prepare the idempotency record for a write, without storing it yet.
 
         Without an `idempotency_key`, no later call can request the results, so they are kept only in memory.
-        `is_generated` is True if the client has just generated the key, so that no earlier record can exist.
+        With `is_generated`, choose_lease() generates a key.
         """
         self.idempotency_key = idempotency_key
-        self.key = layout.IDEMPOTENCY + layout.digest((idempotency_key or secrets.token_hex()).encode()).encode()
-        """The record's key in the engine. It is final after locate()."""
+        self.key = _record_key(idempotency_key or secrets.token_hex())
+        """The record's key in the engine. It changes in locate(), and with a generated key also in choose_lease()."""
         self._is_located = False
-        self.has_caller_key = idempotency_key is not None and not is_generated
+        self.has_caller_key = idempotency_key is not None
+        self._is_generated = is_generated
+        self._lease = generated_keys.lease_of(idempotency_key) if idempotency_key else 0
+        self._is_repeat = bool(self._lease)
         self._request = request
         self._attempt_results: list[list[Any]] = []
 
@@ -77,6 +91,28 @@ class IdempotencyRecord:
         """Read the stored record, if there is one."""
         await self.locate(call)
         return await call.read_cell(self.key)
+
+    async def choose_lease(self, call: EngineCall, leases: LeaseCache) -> int:
+        """Return the lease of the record for the next attempt."""
+        if not self._is_in_doubt(call):
+            self._lease = await leases.for_idempotency_record(call)
+            if self._is_generated:
+                self.idempotency_key = generated_keys.leased_key(self._lease)
+                self.key = (await call.tenant()).own(_record_key(self.idempotency_key))
+        return self._lease
+
+    async def require_lease(self, call: EngineCall) -> None:
+        """Raise OutcomeUnknown if an attempt may have been applied, and its record would have been deleted by now."""
+        if self._is_in_doubt(call) and not await call.retry(call.engine.renew, self._lease):
+            raise OutcomeUnknown(
+                f"Outcome unknown: {call.name} no longer has the result of the first attempt, so the write may or may "
+                f"not have been applied. It was not applied again. {RETRY_ONLY_IF_HARMLESS}",
+                forgotten=True,
+                idempotency_key=self.idempotency_key if self._is_generated or self._is_repeat else None,
+            )
+
+    def _is_in_doubt(self, call: EngineCall) -> bool:
+        return self._is_repeat or (call.is_outcome_unknown and bool(self._lease))
 
     def write(self, results: list[Any], lease: int) -> Write:
         """Return the put that stores this idempotency record, with the given results, in the engine."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from copy import copy
@@ -20,7 +19,7 @@ from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.api.idempotency import fingerprints
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.operations import returns_stored_value
-from kvstore.api.paths import GENERATED_KEY_PREFIX, is_generated_key
+from kvstore.api.paths import is_generated_key
 from kvstore.api.rules import validation
 from kvstore.backends import local_ops
 from kvstore.backends.credentials import Credentials
@@ -178,7 +177,7 @@ class EngineStore(LocalStore):
             )
         if record.has_caller_key:
             call.is_outcome_unknown = True  # The keys are deleted, so no later error may say that nothing was applied.
-            with call.writing(record.idempotency_key):
+            with call.writing(lambda: record.idempotency_key):
                 await self._store_record(call, record, [deleted, next_after])
         return deleted, next_after
 
@@ -285,8 +284,7 @@ class EngineStore(LocalStore):
             return None
         if any(returns_stored_value(operation.edit) for operation in operations):
             return IdempotencyRecord()  # Store a second copy of a value only if the caller gave a key.
-        generated_key = GENERATED_KEY_PREFIX + secrets.token_hex(16)
-        return IdempotencyRecord(generated_key, local_ops.fingerprint(operations), is_generated=True)
+        return IdempotencyRecord(None, local_ops.fingerprint(operations), is_generated=True)
 
     async def _store_record(self, call: EngineCall, record: IdempotencyRecord, results: list[Any]) -> list[Any]:
         """Commit an idempotency record by itself unless it already exists, and return the results that it holds."""

@@ -74,7 +74,6 @@ class OptimisticTransaction:
         self._read_keys = {key for key, edit, _ in steps if not is_blind(edit)}
         self._fenced_keys = {key for key, edit, _ in steps if edit.fence}
         self._locks = {edit.fence.lock for _, edit, _ in steps if edit.fence}
-        self._guarded_keys = [*self._read_keys, *(FENCES + key for key in self._fenced_keys)]
         self._only_creates = len(groups) > 1 and all(_creates(step.edit) for step in steps)
         """True for a batch that only creates keys, such as a batch of `kvstore copy`.
 
@@ -91,10 +90,9 @@ class OptimisticTransaction:
         """
         call = self._call
         idempotency = self._idempotency
-        with call.writing(idempotency.idempotency_key if idempotency else None):
+        with call.writing(lambda: idempotency.idempotency_key if idempotency else None):
             if idempotency is not None:
                 await idempotency.locate(call)
-                self._guarded_keys.append(idempotency.key)
             must_read = self._must_record or (self._read_keys and not self._only_creates)
             await (self._read() if must_read else call.retry(call.engine.ready))
             while idempotency is None or idempotency.key not in self._cells:
@@ -105,14 +103,21 @@ class OptimisticTransaction:
                 if not writes and not self._must_record:
                     return results
                 if idempotency is not None:
-                    writes.append(idempotency.write(results, await self._leases.for_idempotency_record(call)))
+                    writes.append(idempotency.write(results, await idempotency.choose_lease(call, self._leases)))
                 expected = self._expected()
                 if revision := await call.commit(expected, writes, is_retry_safe=idempotency is not None):
                     return _with_commit_version(revision, results)
                 await self._read()
                 if self._expected() == expected:
                     self._leases.invalidate()
+                    if idempotency is not None:
+                        await idempotency.require_lease(call)
             return replayed_results(idempotency, self._cells[idempotency.key])
+
+    @property
+    def _guarded_keys(self) -> list[bytes]:
+        record_keys = [] if self._idempotency is None else [self._idempotency.key]
+        return [*self._read_keys, *(FENCES + key for key in self._fenced_keys), *record_keys]
 
     @property
     def _must_record(self) -> bool:

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import cycle
 from typing import Any
 
-from kvstore import Put, QuotaExceeded
+from kvstore import Incr, OutcomeUnknown, Put, QuotaExceeded
 from kvstore.cluster.coordination.reading.listing import EXPIRED_READS_MAX
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S
 from tests.specification.comparison import require
@@ -28,6 +28,8 @@ BRIEF_TTL_S = 4.0
 """This is shorter than the allowed clock offset."""
 CAUGHT_UP_S = 9.5
 """Clocks that both count as right can be this far apart."""
+LONG_OUTAGE_S = 900.0
+"""This is longer than the store keeps an idempotency record."""
 
 
 def is_virtual(machine: ClockRules) -> bool:
@@ -266,6 +268,34 @@ class ClockRules(WatchRules):
             counts.append(self.succeed(store.connect().count, ""))
             require(set(counts) == {len(keys)}, "a clock that is ahead expired live values", counts)
         self.note_outage()
+
+    @step(when=lambda self: self.can_lose_responses, weight=0.5, has_caller=False)
+    def retry_after_a_long_outage(self) -> None:
+        """A write that is repeated with the key from its error is not applied again, however late that is."""
+        writes = {
+            "incr": ["incr/n"],
+            "getset": ["getset/n", "too large for a request log " * 20],
+            "txn": [[Incr("txn/n")]],
+            "batch": [[Incr("batch/n")]],
+            "delete_prefix": ["delete_prefix/"],
+        }
+        loop, keys = self.environment.loop, {}
+        self._jump(-LONG_OUTAGE_S)
+        with closing(self._target(self.environment)) as store:
+            client = store.connect()
+            for name, arguments in writes.items():
+                self.succeed(client.put, f"{name}/n", "0")
+                loop.loses_next_response, loop.break_delay_s = True, 5.0
+                error = self.call(getattr(client, name), *arguments, timeout=0.4)
+                loop.loses_next_response, loop.break_delay_s = False, 0.0
+                require(isinstance(error, OutcomeUnknown), "a lost response was not reported", error)
+                keys[name] = error.idempotency_key
+            self._jump(LONG_OUTAGE_S)
+            for name, arguments in writes.items():
+                written = self.succeed(client.put, f"{name}/n", "7")
+                self.call(getattr(client, name), *arguments, idempotency_key=keys[name], timeout=0.4)
+                found = self.succeed(client.get, f"{name}/n")
+                require(found is not None and found.version == written.version, "a late retry was applied", name)
 
     @step(when=lambda self: is_virtual(self) and self.store.can_cut_off, has_caller=False)
     def retry_safely_at_a_clock_that_is_ahead(self) -> None:

@@ -16,7 +16,7 @@ from kvstore.api.operations import NEVER, OperationSpec, spec_of
 from kvstore.api.parsers.durations import duration_text
 from kvstore.api.paths import REGISTRATION
 from kvstore.backends.arguments import integers_of, to_bytes, ttl_seconds
-from kvstore.backends.cluster.node_request import UNDRAWN_KEY, Request, random_idempotency_key
+from kvstore.backends.cluster.node_request import UNDRAWN_KEY, Request
 from kvstore.backends.store import CallOptions
 from kvstore.errors import ConditionFailed
 from kvstore.values import Fence, Get, TxnStep
@@ -83,8 +83,7 @@ def with_idempotency_key(request: Request, options: CallOptions, *, generate: bo
             request = replace(request, query={**request.query, "consistency": "strong"})
         return replace(request, idempotency_key=options.idempotency_key)
     if generate and options.consistency in (None, "strong"):
-        key = UNDRAWN_KEY if request.may_have_id else random_idempotency_key()
-        return replace(request, idempotency_key=key, is_key_optional=True)
+        return replace(request, idempotency_key=UNDRAWN_KEY, is_key_optional=True)
     return request
 
 

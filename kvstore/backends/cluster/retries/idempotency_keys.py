@@ -1,18 +1,19 @@
 """Chooses the idempotency key for each attempt of a write.
 
 A key that the caller chose is sent unchanged. For a key that the client generated, there are three choices, and the
-write falls back to the next if a node rejects one: a request id (pool/request_ids.py), a random key, and no key. Once
+write falls back to the next if a node rejects one: a request id (pool/request_ids.py), a dated key, and no key. Once
 an attempt may have been applied, the key no longer changes.
 """
 
 from __future__ import annotations
 
 from kvstore.api.bodies.shared_calls import Call
-from kvstore.api.idempotency import request_ids, secret_checksums
+from kvstore.api.idempotency import generated_keys, request_ids, secret_checksums
 from kvstore.api.paths import TXN
-from kvstore.backends.cluster.node_request import UNDRAWN_KEY, random_idempotency_key
+from kvstore.backends.cluster.node_request import UNDRAWN_KEY
 from kvstore.backends.cluster.pool.request_ids import IssuedRequestId
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy, rejects_idempotency_key
+from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import KvstoreError, OutcomeUnknown
 
 
@@ -32,7 +33,7 @@ class IdempotencyKeys:
         """
         self._may_have_id = request.may_have_id and request.is_key_optional
         self._key = request.idempotency_key
-        self._may_date_key = request.is_key_optional and request.path == TXN
+        self._has_corrected_time = False
         self._id: IssuedRequestId | None = None
         self._rejected_by: tuple[str, ...] = ()
         repeated_key = policy.key if policy.may_be_applied and policy.is_tied_to_secret else None
@@ -53,10 +54,7 @@ class IdempotencyKeys:
         return bool(wants_id) and self._pool.ids.needs_time(endpoint)
 
     def choose(self, endpoint: str) -> None:
-        """Replace a generated key with a request id if possible, or else add the checksum of the secret to it.
-
-        The key of a transaction also gets the cluster's time.
-        """
+        """Replace a generated key with a request id if possible, or else give it a time and the secret's checksum."""
         pool = self._pool
         policy = self._policy
         if policy.key and self._may_have_id and not policy.may_be_applied:
@@ -64,12 +62,8 @@ class IdempotencyKeys:
             if self._id is not None:
                 policy.key = self._id.key
                 return
-        elif self._may_date_key:
-            self._may_date_key = False  # All attempts must have the same key, because a proxy may repeat any of them.
-            if policy.key and (now_ms := pool.ids.node_ms(endpoint)):
-                policy.key = self._key = request_ids.with_creation_time(policy.key, now_ms)
         if policy.key == UNDRAWN_KEY and self._request.is_key_optional:
-            policy.key = self._key = random_idempotency_key()
+            policy.key = self._key = self._draw_key(endpoint)  # Later attempts keep it, because a proxy may repeat any.
         if policy.key and policy.is_tied_to_secret and self._request.is_key_optional and not policy.may_be_applied:
             policy.key = secret_checksums.with_checksum(policy.key, self._pinned_secret())
 
@@ -86,10 +80,16 @@ class IdempotencyKeys:
         return True
 
     def fall_back(self, endpoint: str, error: KvstoreError) -> bool:
-        """Switch to the next kind of key if the error rejects a generated one, and return True in that case."""
+        """Switch to another key if the error rejects a generated one or its time, and return True in that case."""
         key = self._policy.key
         may_change = self._request.is_key_optional and not self._policy.may_be_applied
-        if not (key and may_change and rejects_idempotency_key(error)):
+        if not (key and may_change):
+            return False
+        if "cluster_time_ms" in error.fields and self._policy.is_tied_to_secret and not self._has_corrected_time:
+            self._has_corrected_time = True
+            self._policy.key = self._key = generated_keys.dated_key(error.fields["cluster_time_ms"])
+            return True
+        if not rejects_idempotency_key(error):
             return False
         if key.startswith(request_ids.PREFIX) and "weak_prefix" not in error.fields:
             self._may_have_id = False
@@ -103,6 +103,13 @@ class IdempotencyKeys:
     def finish(self, *, is_outcome_known: bool) -> None:
         if self._id is not None:
             self._pool.ids.finish(self._id, is_known=is_outcome_known)
+
+    def _draw_key(self, endpoint: str) -> str:
+        """Date a new key by the cluster's clock if that is known. Otherwise a node checks this machine's time."""
+        now_ms = self._pool.ids.node_ms(endpoint)
+        if now_ms is not None and self._request.path == TXN:
+            return request_ids.with_creation_time(generated_keys.random_key(), now_ms)
+        return generated_keys.dated_key(now_ms or SystemClock().wall_ms())
 
     def _pinned_headers(self) -> dict[str, str]:
         if self._authorization is None:

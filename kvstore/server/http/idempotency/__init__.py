@@ -8,6 +8,7 @@ keys.py parses the header; start reading there. Where the first response is stor
 - A batch, a prefix delete, and a lock, election or vote request write a record before they run, and add the response
   afterwards (recorded_responses.py).
 
+key_age.py refuses a generated key that may have outlived its record.
 uuids.py makes a version 7 UUID safe to use as a request id.
 record_pointers.py finds the record of an attempt that had another secret of the same access token.
 replays.py looks for a stored response before the node rejects a request that may be a retry.

@@ -32,7 +32,7 @@ from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS, TXN_RECORD_TYPE
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.transactions.outcomes import RECORD_NEEDS_SPACE
 from kvstore.errors import KvstoreError
-from kvstore.server.http.idempotency import erased_values, record_pointers
+from kvstore.server.http.idempotency import erased_values, key_age, record_pointers
 from kvstore.server.http.idempotency.keys import (
     has_key,
     idempotency_key_of,
@@ -106,6 +106,7 @@ def idempotent(serve: Handler, body_bytes_max: int, replicate: Replicate | None 
             return await serve(context)
         body = context.body = await context.read_body(body_bytes_max)
         reject_weak_automatic_key(context)
+        key_age.require_current(context)
         await record_pointers.create_or_follow(context)
         run = _IdempotentRun(context, body, replicate)
         if context.request.raw_path.startswith(BATCH):  # only a batch records a large response, which a retry loads

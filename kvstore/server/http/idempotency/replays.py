@@ -119,4 +119,5 @@ def _may_have_passed_before(rejection: KvstoreError) -> bool:
 
 
 def _rejects_idempotency_key(rejection: KvstoreError) -> bool:
-    return rejection.code == "bad-parameter" and rejection.fields.get("parameter") == "idempotency"
+    is_unsupported = rejection.code == "bad-parameter" and rejection.fields.get("parameter") == "idempotency"
+    return is_unsupported or "cluster_time_ms" in rejection.fields

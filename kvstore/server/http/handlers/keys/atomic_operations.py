@@ -44,10 +44,9 @@ from kvstore.cluster.model.requests import (
     ReadOk,
     ReplicasUnavailable,
 )
-from kvstore.cluster.protocol.writes.retries import RETENTION_MS
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.server.http.handlers.copies import reject_copy_if_promoted
-from kvstore.server.http.idempotency import atomic_writes, erased_values, keys, record_pointers, uuids
+from kvstore.server.http.idempotency import atomic_writes, erased_values, key_age, keys, record_pointers, uuids
 from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay
 from kvstore.server.http.parsing.conditions import (
@@ -66,7 +65,6 @@ from kvstore.server.http.responses.failures import (
     RETRY_WITH_SAME_KEY,
     RETRY_WITHOUT_KEY,
     failure_problem,
-    request_id_forgotten,
 )
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import format_receipt
@@ -129,7 +127,7 @@ async def write(context: RequestContext, action: Action) -> Response:
     edit = replace(edit, queue_ticket=queue_ticket_from_headers(context.request.headers) or 0, request_id=request_id)
     completed = await transact(context, [(key, edit)], fingerprint)
     if request_id and _needs_transaction(edit, completed.result):
-        completed = await _getset_as_transaction(context, edit, request_id)
+        completed = await _getset_as_transaction(context, edit)
     return await _response(context, edit, completed)
 
 
@@ -187,15 +185,12 @@ async def _request_id_of(
     return keys.request_id_of(context, REQUEST_ID_NAMES.get(name, name).encode(), checked)
 
 
-async def _getset_as_transaction(context: RequestContext, edit: AtomicOperation, request_id: RequestId) -> TxnCompleted:
+async def _getset_as_transaction(context: RequestContext, edit: AtomicOperation) -> TxnCompleted:
     """Run a getset as a transaction, because the previous value is too large for the key's request log.
 
     That log has recorded that the value did not fit, so every retry of the request also ends up here. The transaction's
     idempotency record ensures that only one attempt is applied, and stores the previous value separately from the key.
     """
-    age_ms = context.service.view.cluster_time_ms() - request_id.created_ms
-    if age_ms > RETENTION_MS:  # The log can outlive the idempotency record.
-        raise request_id_forgotten("its idempotency record may have expired")
     left_s = context.params.timeout_s - (monotonic() - context.started_s)
     edit = replace(edit, request_id=None)
     fingerprint = atomic_writes.fingerprint_of(context, [(context.name, edit)])
@@ -229,6 +224,7 @@ async def transact(
     needed = context.params.writes_needed
     idempotency_key, pointer_s = None, 0.0
     if fingerprint is not None:
+        key_age.require_current(context)
         began_s = monotonic()
         await record_pointers.create_or_follow(context)
         idempotency_key, pointer_s = keys.idempotency_key_of(context, fingerprint), monotonic() - began_s
