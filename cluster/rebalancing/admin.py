@@ -67,6 +67,8 @@ class MembershipAdmin:
         """Returns the names of those of the given members that respond in any way other than a peer connection."""
         self.is_unfounded: Callable[[], bool] = lambda: False
         """Returns True if this node and the peers that it has met all have new data directories."""
+        self.founds_alone = False
+        """True if this node's settings would make it found a cluster by itself after the loss of its data directory."""
 
     def note_candidate(self, candidate: Member) -> None:
         """Record that a node which knows the cluster secret has asked to join."""
@@ -214,7 +216,15 @@ class MembershipAdmin:
         joins = (step for step in steps if isinstance(step, Join | Replace))
         awaited = {step.name if isinstance(step, Join) else step.new for step in joins} - topology.by_name.keys()
         await poll_until(lambda: awaited <= {item.name for item in self.candidates()}, CANDIDATE_TIMEOUT_S)
-        return epochs.begin_change(topology, steps, self.candidates(), self._services.down_members(topology))
+        first = epochs.begin_change(topology, steps, self.candidates(), self._services.down_members(topology))
+        if self.founds_alone and len(topology.members) == 1 < len(first.members):
+            name, peers = topology.members[0].name, ",".join(member.peer for member in first.members[1:])
+            raise epochs.InvalidChange(
+                f"{name} lists only itself in --members, so it would found a second, empty cluster if it lost its data "
+                f"directory. Add `--join {peers}` to its permanent settings, or set KVSTORE_JOIN to those addresses. "
+                f"Then restart {name} on the same data directory, and repeat the command"
+            )
+        return first
 
     async def _measure_partitions(
         self, topology: Topology, partitions: Iterable[int]
