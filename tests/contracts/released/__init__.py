@@ -19,5 +19,5 @@ To pin the next release, check out its commit and follow these steps:
    remove those that do not hold every time.
 5. Copy each fact of the previous release that the new file lacks and the manual still shows. Then delete the previous
    names and facts, but keep the data.
-6. Add the commit to RELEASED_VERSIONS in pins.py, and raise the version in pyproject.toml.
+6. Add the commit to RELEASED_VERSIONS in pins.py, empty WITHDRAWN there, and raise the version in pyproject.toml.
 """

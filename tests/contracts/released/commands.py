@@ -37,7 +37,7 @@ class Recorder:
 def command_line_facts(endpoints: list[str]) -> Facts:
     run = Recorder(endpoints)
     for step in (
-        *(_keys, _locks_and_votes, _bulk_transfers, _history, _copies),
+        *(_keys, _locks_and_votes, _bulk_transfers, _history, _copies, _consistency),
         *(_administration, _atomic_mirror_histories, _installed_programs),
     ):
         step(run)
@@ -54,6 +54,8 @@ def _keys(run: Recorder) -> None:
     run("delete c/b")
     run("get c/b")
     run("get c/a --consistency some")
+    error = run("-o json put c/a late --create").err
+    run.facts["an error as JSON"] = list(json_facts(json.loads(error)))
     with reserve_unreachable_url() as url:
         run("get c/a --timeout 1s", variables={"KVSTORE_ENDPOINTS": url.removeprefix("http://")})
     uri = "kvstore://" + ";".join(url.removeprefix("http://") for url in run.cli.endpoints)
@@ -105,6 +107,8 @@ def _bulk_transfers(run: Recorder) -> None:
     run("count c/csv/ --snapshot", is_text=True)
     run("export - --prefix c/log --snapshot")
     run("backup --to backups --keep 2 --keep-days 7")
+    Path("repeated.csv").write_text("key,value,note\ncolour,blue,old\ncolour,red,new\n")
+    run("import repeated.csv --prefix c/repeated/ --ignore-field note --allow-repeated")
     for name, text, flags in (
         ("a.json", '{"colour": "blue"}', ""),
         ("a.properties", "colour: bl\\\n  ue\n", ""),
@@ -149,9 +153,20 @@ def _copies(run: Recorder) -> None:
     run("--file target.db status")
 
 
+def _consistency(run: Recorder) -> None:
+    run("get c/a --max-staleness 1h", is_text=True)
+    run("exists c/a --max-staleness 1h")
+    run("policy set c/b/ --consistency weak -r 2 -w quorum --writes-need quorum")
+    run("policy show c/b/ -o json")
+    run("put c/b/a late -w 1")
+    run("policy remove c/b/")
+
+
 def _administration(run: Recorder) -> None:
     run("status", varies=True)
     run("health")
+    run("health --cluster -o json", varies=True, depth=1)
+    run("health --cluster --without n2 --without n3")
     run("replicas c/a", varies=True)
     run("repair --partition 7")
     run("token create shop --allow read:app/ --expires 90d -o json")
@@ -161,6 +176,7 @@ def _administration(run: Recorder) -> None:
     run("token rotate shop --grace 1d -o json")
     run("token revoke shop")
     run("top --once -o json", varies=True, depth=2)
+    run("top --keys --once -o json", varies=True, depth=1)
     run("trace c/a -o json", varies=True, depth=1)
     run("cluster replicas 2", varies=True, depth=1)
     run("cluster abort")

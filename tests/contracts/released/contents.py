@@ -100,6 +100,11 @@ def assert_same_quotas_and_fence_floor(node: Node, expected: dict[str, Any]) -> 
     assert node.call("PUT", f"/v1/kv/order?{TIMEOUT}", b"late", {"KV-Fence": f"order={stale_fence}"}).status == 412
 
 
+def assert_policies_set_the_consistency(node: Node) -> None:
+    assert node.json("PUT", f"/v1/kv/basket/bob?{TIMEOUT}", b"")["consistency"] == "weak"
+    assert node.call("PUT", f"/v1/kv/stock/a?consistency=weak&{TIMEOUT}", b"").code == "needs-strong"
+
+
 def assert_renewals_use_no_quota(node: Node) -> None:
     """The history of config/lease has so many touches that they alone would exceed the quota."""
     assert node.call("PUT", f"/v1/kv/config/other?{TIMEOUT}", bytes(200)).status == 200

@@ -12,7 +12,7 @@ from tests.support.cli_runner import CommandResult
 from tests.support.http_client import HttpResponse
 
 PUBLIC_HEADERS = re.compile(
-    "kv-(?!stopping|time).*|etag|last-modified|retry-after|allow|idempotent-replayed|x-request-id|www-authenticate"
+    "kv-(?!stopping|time).*|etag|retry-after|allow|idempotent-replayed|x-request-id|www-authenticate"
     "|x-consul-(index|knownleader|lastcontact)"
 )
 JSON_TYPES = {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+import uuid
 from contextlib import closing
 from http.client import HTTPConnection
 from typing import Any
@@ -42,6 +43,7 @@ def http_facts(node: Node) -> Facts:
         *(_keys, _bad_requests, _locks_and_votes, _atomic_operations, _administration, _watch),
         *(_listings, _snapshot_listings, _history, _prefix_history, _weak_changes, _copy_records, _quotas),
         *(_history_loss, _full_quota, _mirrors),
+        *(_bounded_reads, _sessions, _consistency_policies, _uuid_request_ids, _health_and_hot_keys),
     ):
         step(send)
     return send.facts
@@ -330,3 +332,50 @@ def _mirrors(send: Recorder) -> None:
                 return
             if not line.strip():  # A watch omits an intent whose outcome it already has, so one may not be enough.
                 send.node.json("POST", f"/v1/txn?{TIMEOUT}", transaction)
+
+
+def _bounded_reads(send: Recorder) -> None:
+    for method in ("GET", "HEAD"):
+        send(f"{method} /v1/kv/r/a?max-staleness=1h~")
+    send("GET /v1/kv/r/a?max-staleness=1h&consistency=weak~")
+    send("POST /v1/batch?max-staleness=1h~", {"operations": [{"op": "get", "key": "r/a"}]})
+
+
+def _sessions(send: Recorder) -> None:
+    written = send("PUT /v1/kv/s/a?consistency=weak~", b"1", {"KV-Session": "new"})
+    session = {"KV-Session": written.headers["kv-session"]}
+    line = "GET /v1/kv?prefix=s/&consistency=weak"
+    page = send(f"{line}~", None, session, case="in a session").json()
+    send.facts[f"{line} (in a session)"].append(f"lists {[entry['key'] for entry in page['keys']]}")
+    send("GET /v1/count?prefix=s/&consistency=weak~", None, session, case="in a session")
+    send(
+        "POST /v1/batch?consistency=weak~", {"operations": [{"op": "get", "key": "s/a"}]}, session, case="in a session"
+    )
+
+
+def _consistency_policies(send: Recorder) -> None:
+    send("PUT /v1/policies?prefix=b/~", {"consistency": "weak", "r": 2, "w": "quorum", "writes_need": "quorum"})
+    level = send("PUT /v1/kv/b/a~", b"1").json()["consistency"]
+    send.facts["PUT /v1/kv/b/a"].append(f"has the level {level}")
+    send("PUT /v1/kv/b/a?w=1~", b"1")
+    send("POST /v1/policies/harms?prefix=b/~", {"keep_versions": 20})
+    send("PATCH /v1/policies?prefix=b/~", {"consistency": None, "writes_need": "strong"})
+    send("PUT /v1/kv/b/a?consistency=weak~", b"1")
+    send.node.json("DELETE", f"/v1/policies?prefix=b/&{TIMEOUT}")
+    send("PUT /v1/policies?prefix=b/*~", {"keys_max": 5})
+    send("PUT /v1/policies?prefix=b/*&literal=true~", {"keys_max": 5})
+    send.node.json("DELETE", f"/v1/policies?prefix=b/*&{TIMEOUT}")
+
+
+def _uuid_request_ids(send: Recorder) -> None:
+    line, header = "POST /v1/incr/u/n?idempotency=logged", {"Idempotency-Key": str(uuid.uuid7())}
+    for case in ("first", "again"):
+        value = send(f"{line}~", None, header, case=case).json()["value"]
+        send.facts[f"{line} ({case})"].append(f"counts {value}")
+    send(f"{line}&by=2~", None, header, case="another request")
+    send(f"{line}&consistency=weak~", None, {"Idempotency-Key": str(uuid.uuid7())})
+
+
+def _health_and_hot_keys(send: Recorder) -> None:
+    for path in ("stats/keys", "cluster/health", "cluster/health?without=n2,n3", "cluster/health?without=none"):
+        send(f"GET /v1/{path}", varies=True, depth=1)

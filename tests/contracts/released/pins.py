@@ -22,11 +22,12 @@ RELEASED_VERSIONS = {
     "d637f23": "0.4.0",
     "ac93259": "0.5.0",
     "5c0f149": "0.6.0",
+    "948b689": "0.7.0",
 }
 """The version that each pinned commit reports."""
 PREVIOUS_RELEASE = list(RELEASED_VERSIONS)[-1]
 """The commit whose names and facts are pinned."""
-WITHDRAWN = ("header last-modified", "field last_modified")
+WITHDRAWN: tuple[str, ...] = ()
 """The starts of the pinned facts that were ended on purpose. The changelog gives the upgrade step for each."""
 Facts = dict[str, list[str]]
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.contracts.released.contents import (
+    assert_policies_set_the_consistency,
     assert_rate_is_limited,
     assert_renewals_use_no_quota,
     assert_same_keys,
@@ -92,7 +93,8 @@ def test_encrypted_backup_is_restored_only_with_its_key(open_sample):
         extended("f5cd2a7", "full.kvbackup"),
         extended("d637f23", "full.kvbackup"),
         extended("ac93259", "full.kvbackup"),
-        ("5c0f149", "full.kvbackup"),
+        extended("5c0f149", "full.kvbackup"),
+        ("948b689", "full.kvbackup"),
     ],
 )
 def test_backup_restores_policies_histories_and_rate_limits(open_sample, commit, name):
@@ -107,6 +109,8 @@ def test_backup_restores_policies_histories_and_rate_limits(open_sample, commit,
     assert_same_policies_and_histories(node, expected["recorded"])
     if "retired" in sample.expected:
         assert_same_quotas_and_fence_floor(node, sample.expected)
+    if commit == "948b689":
+        assert_policies_set_the_consistency(node)
     if commit == "ac93259":
         assert_renewals_use_no_quota(node)
     if "importer" in sample.expected["tokens"]:

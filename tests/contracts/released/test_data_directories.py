@@ -15,6 +15,7 @@ import pytest
 from tests.contracts.released.commands import command_line_facts
 from tests.contracts.released.contents import (
     assert_includes,
+    assert_policies_set_the_consistency,
     assert_rate_is_limited,
     assert_renewals_use_no_quota,
     assert_same_keys,
@@ -71,7 +72,7 @@ def test_cluster_of_the_first_release_keeps_its_data_and_serves_every_released_i
 
 
 @pytest.mark.parametrize(
-    "commit", quick_first(1, ["5c0f149", "ac93259", "d637f23", "f5cd2a7", "32bb0d1", "c600f83", "4ccdb3c"])
+    "commit", quick_first(1, ["948b689", "5c0f149", "ac93259", "d637f23", "f5cd2a7", "32bb0d1", "c600f83", "4ccdb3c"])
 )
 def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(open_sample, commit):
     """In 4ccdb3c, the membership has changed, one node was killed, and one missed the last writes.
@@ -89,6 +90,9 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
     In ac93259, the nodes have commit counts. One was killed, and another has missed the last writes.
 
     In 5c0f149, the nodes have stored a policy lease. One was killed while it had waiting weak writes.
+
+    In 948b689, policies set the consistency, a key was erased, and a token was rotated after its write. The request log
+    has a write with a UUID.
     """
     sample = open_sample(commit)
     expected = sample.expected["cluster"]
@@ -129,6 +133,9 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
 
     if "recorded" in sample.expected:
         assert_same_policies_and_histories(last, sample.expected["recorded"])
+    if commit == "948b689":
+        assert_policies_set_the_consistency(last)
+        assert_erasure_is_remembered(last, sample.expected)
     if commit == "ac93259":
         assert_renewals_use_no_quota(last)
         for hashes, result in sample.expected["comparisons"]:
@@ -190,6 +197,25 @@ def test_node_without_quorum_includes_its_outbox_in_weak_reads(open_sample):
     assert_pinned_facts_hold("estimates", facts)
 
 
+@pytest.mark.extended
+def test_survivors_use_their_stored_tokens_and_know_the_member_that_is_down(open_sample):
+    """n1 stays down. It is one of the two replicas of the tokens, so only the members' stored copies can be read."""
+    sample = open_sample("948b689")
+    cluster, tokens = sample.expected["cluster"], sample.expected["tokens"]
+    sample.reserve_ports()
+    nodes = [sample.start_member(name) for name in ("n2", "n3")]
+    wait_until(lambda: all(node.serves("/v1/kv/cart?consistency=weak") for node in nodes), "weak reads")
+
+    for node in nodes:
+        path = f"/v1/kv/app/name?consistency=weak&{TIMEOUT}"
+        assert [node.call("GET", path, None, bearer(tokens[name])).status for name in ("shop", "revoked")] == [200, 401]
+        (down,) = (member for member in node.json("GET", "/v1/cluster")["members"] if member["name"] == "n1")
+        assert (down["last_http"], down["protocol"]) == (cluster["last_http"]["n1"], 22)
+    # Without the key names in the session, this listing would need all replicas.
+    page = nodes[0].call("GET", "/v1/kv?prefix=shop/&consistency=weak", None, {"KV-Session": cluster["KV-Session"]})
+    assert [entry["key"] for entry in page.json()["keys"]] == ["shop/tea"]
+
+
 @pytest.mark.parametrize("trace", quick_first(1, LOSS_TRACES))
 def test_node_that_has_lost_a_write_does_not_vote(open_sample, trace):
     """n2 has missed the write that n1 has lost, so their quorum would return the value before it."""
@@ -238,6 +264,13 @@ def start_after_loss(sample: Sample, trace: str) -> tuple[Node, Node]:
     return nodes
 
 
+def assert_erasure_is_remembered(node: Node, expected: dict[str, Any]) -> None:
+    """The key secret/db has no policy, so only the list of erasures knows of it."""
+    changes = node.json("GET", f"/v1/changes?prefix=secret/&since={expected['before the erasures']}&{TIMEOUT}")
+    assert [gap["key"] for gap in changes["gaps"] if gap["reason"] == "erased"] == ["secret/db"]
+    assert node.call(*expected["swap"]).code == "result-erased"
+
+
 def assert_copies_recognise_their_sources(node: Node, expected: dict[str, Any]) -> None:
     """Assert that a copy continues from the source that has its mark, and stops at any other."""
 
@@ -270,9 +303,11 @@ def facts_without_quorum(survivor: Node, *others: Node) -> Facts:
         node.process.kill()
     wait_until(lambda: survivor.call("GET", "/readyz").status == 503, "the node to lose its quorum")
     cli = Cli([survivor.url])
+    health = survivor.call("GET", "/v1/cluster/health")
     eventual = "/v1/kv/t/a?consistency=eventual"
     return {
         "GET /readyz (no quorum)": response_facts(survivor.call("GET", "/readyz")),
+        "GET /v1/cluster/health (no quorum)": response_facts(health, varies=True, depth=1),
         "PUT /v1/kv/t/a (no quorum)": response_facts(survivor.call("PUT", "/v1/kv/t/a", b"")),
         f"PUT {eventual} (no quorum)": response_facts(survivor.call("PUT", f"{eventual}&{TIMEOUT}", b"")),
         "kvstore put c/a late (no quorum)": command_facts(cli("put", "c/a", "late", "--timeout", "2s")),

@@ -58,7 +58,7 @@ def test_file_keeps_its_keys_events_votes_locks_and_idempotency_records(open_sam
         assert db.get("paid").version == paid.version
 
 
-@pytest.mark.parametrize("commit", [*map(extended, ["32bb0d1", "f5cd2a7", "d637f23", "ac93259"]), "5c0f149"])
+@pytest.mark.parametrize("commit", [*map(extended, ["32bb0d1", "f5cd2a7", "d637f23", "ac93259", "5c0f149"]), "948b689"])
 def test_file_keeps_its_policies_and_histories(open_sample, commit):
     expected = open_sample(commit).expected["embedded"]
     assert_same_keys(expected["keys"], lambda: list_file(FILE), operator.eq)
@@ -109,6 +109,24 @@ def test_file_remembers_a_clock_jump_and_that_renewals_use_no_quota(open_sample)
         plan = {step.key: step.action for step in db.plan_rollback("jump/", skipped_time)}
         assert plan == {"jump/all/a": "unknown", "jump/two/a": "unknown"}
         db.put("config/other", bytes(200))
+
+
+def test_file_returns_an_erased_value_to_no_watch_and_no_retry(open_sample):
+    """The key secret/db has no policy, so only the list of erasures knows of it."""
+    expected = open_sample("948b689").expected
+    positions, gaps = expected["embedded"]["events"], []
+    with kvstore.open(FILE, timeout=30) as db:
+        list(db.prefix_history("secret/", datetime.fromisoformat(expected["before the erasures"]), on_gap=gaps.append))
+        assert [gap.key for gap in gaps if gap.reason == "erased"] == ["secret/db"]
+        with db.watch("secret/", values=True, after=positions["erased"]) as watch:
+            assert watch.next(30).text == "replaced"
+        with (
+            pytest.raises(kvstore.KvstoreError, check=lambda error: error.code == "position-lost"),
+            db.watch("secret/", values=True, after=positions["before"]) as watch,
+        ):
+            watch.next(30)
+        with pytest.raises(kvstore.KvstoreError, check=lambda error: error.code == "result-erased"):
+            db.getset("secret/db", "replaced", idempotency_key="swap 1")
 
 
 def test_mirror_starts_from_its_cache_file_during_an_outage(open_sample):

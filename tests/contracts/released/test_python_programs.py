@@ -314,3 +314,30 @@ def test_atomic_mirrors_with_snapshots_and_settings(db, tmp_path):
 
 def test_json_default_as_the_second_argument(db):
     assert db.get_json("p/j/none", False) is False
+
+
+def test_bounded_reads(db):
+    db.put("p/b/a", "1")
+    found = db.get("p/b/a", max_staleness="1h")
+    assert found.text == "1"
+    assert (found.receipt.age or 0) <= 3600
+    assert db.get_json("p/b/a", max_staleness=3600) == 1
+    assert db.exists("p/b/a", max_staleness=3600)
+    assert list(db.get_many(["p/b/a", "p/b/none"], max_staleness=3600)) == ["p/b/a"]
+
+
+def test_listings_and_batches_in_a_session(db):
+    first = db.session(consistency="weak")
+    first.put_many({"p/c/tea": "2", "p/c/jam": "1"})
+    later = db.session(first.header, consistency="weak")
+    assert [(each.key, each.text) for each in later.list("p/c/", values=True)] == [("p/c/jam", "1"), ("p/c/tea", "2")]
+    assert later.count("p/c/") == 2
+    assert later.get_many(["p/c/tea"])["p/c/tea"].text == later.batch([kvstore.Get("p/c/tea")])[0].text == "2"
+
+
+def test_consistency_of_a_prefix(db):
+    db.set_policy("p/k/", consistency="weak", r=1, w="quorum")
+    policy = db.update_policy("p/k/", writes_need="quorum")
+    assert (policy.consistency, policy.r, policy.w, policy.writes_need) == ("weak", 1, "quorum", "quorum")
+    assert db.put("p/k/a", "1").key == "p/k/a"
+    assert db.remove_policy("p/k/")

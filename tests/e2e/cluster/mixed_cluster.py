@@ -23,8 +23,8 @@ from tests.support.http_client import JSON, Client, HttpResponse
 from tests.support.repository import ROOT
 from tests.support.requirements import cannot_run
 
-PREVIOUS_RELEASE = "5c0f149"
-"""The commit of release 0.6.0."""
+PREVIOUS_RELEASE = "948b689"
+"""The commit of release 0.7.0."""
 
 
 class MixedCluster(ClusterHarness):

@@ -51,9 +51,8 @@ def test_upgrade_and_rollback_with_tls_and_tokens_fail_no_call_and_repeat_no_wri
         for step, name in enumerate(cluster.names * 2):
             assert old_errors() == new_errors() == []
             cluster.switch_release(name)
-            expected = 21 if cluster.old else 22
-            for node in cluster.others(*cluster.old):
-                wait_until(lambda: overview(cluster, node)["protocol"] == expected, f"protocol {expected} at {node}")  # noqa: B023
+            for node in cluster.names:
+                assert overview(cluster, node)["protocol"] == 22
             for node in cluster.names:
                 for path, body in increments(f"{step}-{node}").items():
                     first = post(cluster, node, f"{step}-{node}", path, body)
