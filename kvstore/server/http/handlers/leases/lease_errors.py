@@ -16,7 +16,9 @@ class LeaseMessages:
     """The messages that differ between a lock and an election."""
 
     held: Callable[[LockHeld, int], str]
-    """Explains why a request with the given number of permits was not granted, and what to do next."""
+    """Explains why a request with the given number of permits was not granted."""
+    queue: str
+    """What a request achieves with `wait`."""
     lost: str
     """The message for a token that does not hold the lease."""
     not_held: str
@@ -25,22 +27,20 @@ class LeaseMessages:
     release_unknown: str
     """The advice after a release with an unknown outcome."""
 
-    def held_problem(self, outcome: LockBusy, permits: int) -> Problem:
+    def held_problem(self, outcome: LockBusy, permits: int, *, has_waited: bool) -> Problem:
         """Build the 409 response for a lease that another client holds."""
         error = lock_held_error(outcome.owner, outcome.permits, permits, outcome.retry_after_s)
         retry_after_s = error.fields["retry_after"]
+        alternative = "allow a longer `wait`" if has_waited else f"set `wait` to {self.queue}"
+        waited = " The request's `wait` has run out." if has_waited else ""
         return Problem(
             "lock-held",
-            self.held(error, permits),
+            f"{self.held(error, permits)}{waited} Retry in {retry_after_s} s, or {alternative}.",
             headers=f"Retry-After: {retry_after_s}\r\n",
             holder=outcome.owner,
             permits=outcome.permits,
             retry_after_s=retry_after_s,
         )
-
-
-def _lock_held(error: LockHeld, _permits: int) -> str:
-    return f"{error.detail} Retry in {error.fields['retry_after']} s, or set `wait` to queue for the lock."
 
 
 def _election_held(error: LockHeld, permits: int) -> str:
@@ -50,11 +50,12 @@ def _election_held(error: LockHeld, permits: int) -> str:
         reason = "another candidate is the leader"
     else:
         reason = "candidates that started waiting earlier come first"
-    return f"Not elected: {reason}. Retry in {error.fields['retry_after']} s, or set `wait` to queue as a candidate."
+    return f"Not elected: {reason}."
 
 
 LOCK_MESSAGES = LeaseMessages(
-    held=_lock_held,
+    held=lambda error, _permits: error.detail,
+    queue="queue for the lock",
     lost=lock_lost_error().detail,
     not_held="Not held: the lock has no holder.",
     grant_unknown=(
@@ -68,6 +69,7 @@ LOCK_MESSAGES = LeaseMessages(
 )
 ELECTION_MESSAGES = LeaseMessages(
     held=_election_held,
+    queue="queue as a candidate",
     lost=(
         "Leadership lost: this token does not belong to the current leader. The leader resigned, was removed by an "
         "operator, was replaced after its lease expired, or never had this token. Nothing was changed. Stop acting as "

@@ -114,7 +114,7 @@ class LeaseHandlers:
                 raise
         # Nothing is awaited between the connection check above and sending the response.
         if isinstance(outcome, outcomes.LockBusy):
-            raise self.messages.held_problem(outcome, lock_request.permits)
+            raise self.messages.held_problem(outcome, lock_request.permits, has_waited=may_wait)
         if not isinstance(outcome, outcomes.LockGranted):
             advice = self.messages.grant_unknown.format(ttl=duration_text(lock_request.ttl_ms / 1000))
             raise failure_problem(outcome, "changed", unknown_advice=advice)
