@@ -1,9 +1,28 @@
-"""Finds the consistency settings that apply to keys, and says which writes `writes_need` allows."""
+"""Finds the consistency settings that apply to keys, and says how many replicas they demand."""
 
 from __future__ import annotations
 
+from os.path import commonprefix
+from typing import NamedTuple
+
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.policies import NO_POLICY, Policy, PolicyTable
+from kvstore.cluster.model.policy_settings import SettingValue
+from kvstore.storage.ranges import END_OF_KEYS, KeyRange
+
+
+class Demand(NamedTuple):
+    """One setting of one policy that decides how many replicas a request needs."""
+
+    prefix: str
+    setting: str
+    value: SettingValue
+
+    def replicas(self, n: int) -> int:
+        return replica_count(self.value, n)
+
+    def __str__(self) -> str:
+        return f"the policy of the prefix {self.prefix!r} has {self.setting}={self.value}"
 
 
 class ConsistencyPolicies:
@@ -27,11 +46,32 @@ class ConsistencyPolicies:
         """Return the prefix itself, and each longer one that has a policy."""
         return [prefix, *(other for other in self._effective if other.startswith(prefix))]
 
-    def source_of_writes_need(self, key: bytes) -> bytes:
-        """Return the prefix of the policy from which a key gets its `writes_need`."""
-        return max(
-            other for other in self.prefixes if key.startswith(other) and self._table.by_prefix[other].writes_need
-        )
+    def prefixes_in(self, keys: KeyRange) -> list[bytes]:
+        """Return the prefixes whose settings the keys in a range can have."""
+        prefixes = self.prefixes_under(commonprefix([keys.start, keys.end]) or b"")  # noqa: RUF071 - keys are no paths
+        return [prefix for prefix in prefixes if not keys.within(prefix, prefix + END_OF_KEYS).is_empty]
+
+    def demand_on(self, key: bytes, setting: str) -> Demand:
+        """Return a setting that applies to the key, with the policy that it comes from."""
+        prefix = self._table.source_of(key, setting)
+        assert prefix is not None
+        return Demand(prefix.decode(), setting, getattr(self._table.by_prefix[prefix], setting))
+
+    def demands(self) -> list[Demand]:
+        """Return the settings of all policies that can demand more than a majority."""
+        return [
+            Demand(prefix.decode(), setting, value)
+            for prefix in self.prefixes
+            for setting in ("writes_need", "w", "r")
+            if (value := getattr(self._table.by_prefix[prefix], setting)) not in (0, 1, "one", "quorum", "strong")
+        ]
+
+
+def replica_count(value: SettingValue, n: int) -> int:
+    """Convert the value of a consistency setting to a number of replicas. It may come from a cluster with more."""
+    if isinstance(value, str):
+        return {"all": n, "quorum": majority(n), "strong": majority(n)}.get(value, 1)
+    return min(value or 1, n)
 
 
 def replicas_required(policy: Policy, n: int) -> int:

@@ -132,10 +132,14 @@ class PolicyTable(Struct, frozen=True):
             return NO_POLICY
         return _combined(*map(self.by_prefix.__getitem__, sorted(filter(key.startswith, self.by_prefix))))
 
+    def source_of(self, key: bytes, field: str) -> bytes | None:
+        """Return the prefix of the policy from which a key gets a setting, or None if no policy sets it."""
+        prefixes = filter(key.startswith, self.by_prefix)
+        return max((prefix for prefix in prefixes if getattr(self.by_prefix[prefix], field)), default=None)
+
     def is_size_limit_from(self, prefixes: tuple[bytes, ...], key: bytes) -> bool:
         """Return True if the policy that sets the key's size limit has one of these prefixes."""
-        limited = (prefix for prefix, policy in self.by_prefix.items() if policy.value_bytes_max)
-        return max(filter(key.startswith, limited), default=None) in prefixes
+        return self.source_of(key, "value_bytes_max") in prefixes
 
     def quotas(self) -> dict[bytes, Policy]:
         return {prefix: policy for prefix, policy in self.by_prefix.items() if policy.has_quota}

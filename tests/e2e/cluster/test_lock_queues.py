@@ -66,6 +66,7 @@ async def test_wait_timeout_returns_409_with_the_holder(cluster3: ClusterHarness
         await locks.acquire("n1", "timeout", "holder", ttl="60s")
         late = await locks.acquire("n2", "timeout", "waiter", wait="300ms")
         assert (late["status"], late["code"], late["holder"]) == (409, "lock-held", "holder")
+        assert late["detail"].endswith("or allow a longer `wait`.")
         assert late["outcome"] == "not-applied"
         await locks.wait_for_waiters("n3", "timeout", 0)
 

@@ -41,7 +41,7 @@ def of_atomic_operation(key: bytes, params: QueryParams, headers: Headers, index
 
 
 def of_listing(_: None, params: QueryParams, headers: Headers, index: ConsistencyPolicies) -> KeyUse:
-    return KeyUse(index.prefixes_under(params.prefix.encode()), needs_strong=bool(params.snapshot))
+    return KeyUse(needs_strong=bool(params.snapshot), is_listing=True)
 
 
 def of_prefix_delete(_: None, params: QueryParams, headers: Headers, index: ConsistencyPolicies) -> KeyUse:

@@ -11,10 +11,15 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvstore.cluster.model.consistency import Level, majority
-from kvstore.cluster.model.consistency_policies import ConsistencyPolicies, allows_write, replicas_required
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency_policies import (
+    ConsistencyPolicies,
+    Demand,
+    allows_write,
+    replica_count,
+    replicas_required,
+)
 from kvstore.cluster.model.policies import Policy
-from kvstore.cluster.model.policy_settings import SettingValue
 from kvstore.errors import BadRequest, NeedsStrong
 from kvstore.server.http.parsing.parameters import PolicyDefaults, QueryParams
 
@@ -30,6 +35,8 @@ class KeyUse(Struct, frozen=True, gc=False):
     """Those of `writes` that are incremented or appended to. The node's default level does not apply to them."""
     needs_strong: bool = False
     """True if the request has a feature that works only at the strong level, such as a condition."""
+    is_listing: bool = False
+    """True if the request reads the range in its query, so that `reads` depends on the caller's permissions."""
 
 
 class _Policies(NamedTuple):
@@ -55,7 +62,7 @@ def policy_defaults(
     if isinstance(chosen, Policy):
         key = next(key for key in use.changes if of(key) == chosen) if chosen in found.changes else None
         key = next(key for key in use.writes if of(key) == chosen) if key is None else key
-        raise _refusal(index.source_of_writes_need(key), chosen, params, chosen in found.changes, n)
+        raise _refusal(index.demand_on(key, "writes_need"), chosen, params, chosen in found.changes, n)
     return chosen
 
 
@@ -64,9 +71,9 @@ def _choose(found: _Policies, level: Level | None, w: int, node_level: Level, n:
     """Return the defaults, or the policy that refuses the request. `level` and `w` are None and 0 unless fixed."""
     if not any(policy.has_consistency_settings for policy in found.reads | found.writes):
         return None
-    r = max((_count(policy.r, n) for policy in found.reads), default=1)
+    r = max((replica_count(policy.r, n) for policy in found.reads), default=1)
     required = max((replicas_required(policy, n) for policy in found.writes), default=1)
-    default_w = max([required, *(_count(policy.w, n) for policy in found.writes)])
+    default_w = max([required, *(replica_count(policy.w, n) for policy in found.writes)])
     level = level or _default_level(found, w or default_w, node_level)
     for policy in found.writes:
         is_in_outbox = (
@@ -87,15 +94,9 @@ def _default_level(found: _Policies, w: int, node_level: Level) -> Level:
     return max(levels, key=_WEAKEST_FIRST.index)
 
 
-def _count(setting: SettingValue, n: int) -> int:
-    """Convert a policy's `r` or `w` to a number of replicas. The policy may come from a cluster with more of them."""
-    return {"one": 1, "quorum": majority(n), "all": n}[setting] if isinstance(setting, str) else min(setting or 1, n)
-
-
-def _refusal(prefix: bytes, policy: Policy, params: QueryParams, is_change: bool, n: int) -> BadRequest:
-    """Return the error for a write that is too weak. The caller may write keys with `prefix`, so it is no secret."""
-    name, needed = prefix.decode(), replicas_required(policy, n)
-    rule = f"the policy of the prefix {name!r} has writes_need={policy.writes_need}"
+def _refusal(rule: Demand, policy: Policy, params: QueryParams, is_change: bool, n: int) -> BadRequest:
+    """Return the error for a write that is too weak. The caller may write keys under the rule, so it is no secret."""
+    name, needed = rule.prefix, replicas_required(policy, n)
     is_weak = "consistency" in params.named and params.level is not Level.STRONG
     if is_weak and (is_change or policy.writes_need == "strong"):
         kind = "increment or append is stored on only one node at first" if is_change else "write does not meet that"

@@ -12,11 +12,13 @@ from typing import Any, Protocol, TypeVar, cast
 from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
+from msgspec.structs import replace
 from multidict import istr
 
 from kvstore.api.headers import sessions
 from kvstore.api.paths import REGISTRATION
 from kvstore.cluster.admission.controller import AdmissionController
+from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.runtime.byte_pool import Reservation
 from kvstore.errors import KvstoreError, QuotaExceeded
@@ -25,6 +27,7 @@ from kvstore.server.auth.keyring import Caller
 from kvstore.server.http.access.authorization import InvalidToken
 from kvstore.server.http.admission.value_budget import release_when_sent
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
+from kvstore.server.http.parsing.listed_ranges import listed_ranges
 from kvstore.server.http.parsing.parameters import ANY_DEFAULTS, QueryParams
 from kvstore.server.http.parsing.policy_defaults import KeyUse, policy_defaults
 from kvstore.server.http.pipeline.errors import PATHS_WITH_RECEIPT, render_problem, unexpected_error_problem
@@ -32,6 +35,7 @@ from kvstore.server.http.pipeline.retries import IdempotencyState
 from kvstore.server.http.pipeline.route import Route
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import AnyRequest, FastRequest
+from kvstore.server.http.responses.policy_causes import PolicyCauses
 from kvstore.server.http.responses.problems import Problem, adjust_for_overload, warn_of_earlier_attempt
 from kvstore.server.http.responses.response import LARGE_BODY_BYTES, Response
 from kvstore.server.metrics import INVALID_OPERATION
@@ -87,7 +91,7 @@ class RequestOwner(Protocol):
 class RequestContext:
     """The state of one request from its arrival to its response. Handlers use it to read the body and to respond."""
 
-    __slots__ = ("_dispatcher", "_idempotency", "_on_response", "_received_s", "_reservation", "admission",
+    __slots__ = ("_dispatcher", "_idempotency", "_named", "_on_response", "_received_s", "_reservation", "admission",
                  "audit_entries", "body", "body_bytes", "caller", "client", "counts_as_latency", "ended_s", "is_call",
                  "is_offline", "key_use", "level", "name", "operation", "operation_status", "params", "parse_cache",
                  "query", "request", "request_id", "route", "service", "session", "started_s",
@@ -117,6 +121,8 @@ class RequestContext:
         self.query = ""
         self.key_use: KeyUse | None = None
         """The argument of apply_policies(), if that has been called."""
+        self._named: QueryParams | None
+        """The query without the defaults of policies, or None if it has none. Only apply_policies() sets it."""
         self.token_refresh_succeeded: bool | None = None
         """Whether the node could reload the cluster's access tokens for this request, or None if it did not have to."""
         self.is_offline = False
@@ -256,17 +262,33 @@ class RequestContext:
         Raises BadRequest, or Problem if the result is a strong request with an offline token.
         """
         assert self.route is not None
-        self.key_use = use
+        self.key_use, self._named = use, None
         parser, n = self.route.query_parser, self.service.view.topology.n
         named = parser.parse(self.query, n, ANY_DEFAULTS)
+        index = self.service.view.policies.consistency
+        if use.is_listing:
+            ranges = listed_ranges(named, self.caller.permissions, named.after.encode())
+            use = self.key_use = replace(use, reads=[prefix for keys in ranges for prefix in index.prefixes_in(keys)])
         defaults = None
         if named.max_staleness_s is None:
-            index = self.service.view.policies.consistency
             defaults = policy_defaults(index, use, named, parser.default_level, n)
-        self.params = parser.parse(self.query, n, defaults)
-        self.level = self.params.level
-        if self.is_offline:
-            self.reauthenticate()
+        self._named = None if defaults is None else named
+        try:
+            self.params = parser.parse(self.query, n, defaults)
+            self.level = self.params.level
+            if self.is_offline:
+                self.reauthenticate()
+        except KvstoreError as error:
+            if defaults is None or defaults.level is not Level.STRONG or isinstance(error, InvalidToken):
+                raise
+            raise PolicyCauses(index, use, named, parser.default_level, n).explain_level(error) from None
+
+    def policy_causes(self) -> PolicyCauses | None:
+        """Return the object that names policies in the request's errors, or None if it follows no policy."""
+        if self.key_use is None or self.route is None or self._named is None:
+            return None
+        view, level = self.service.view, self.route.query_parser.default_level
+        return PolicyCauses(view.policies.consistency, self.key_use, self._named, level, view.topology.n)
 
     def reparse_query(self) -> None:
         """Parse the query again, because the policies or the number of replicas may have changed during the upload."""
@@ -408,6 +430,8 @@ class RequestContext:
             self.exclude_from_latency()
         view = self.service.view
         problem = adjust_for_overload(problem, view, self._dispatcher.clock() - self.started_s)
+        if "needed" in problem.fields and (causes := self.policy_causes()):
+            causes.explain_outage(problem)
         is_final = problem.explicit_outcome == "unknown" or problem.code == "idempotency-key-reused"
         if self.idempotency.may_be_unannounced_retry and not (is_final or self.idempotency.has_record):
             problem = warn_of_earlier_attempt(problem)

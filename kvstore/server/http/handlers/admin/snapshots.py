@@ -164,8 +164,8 @@ def _needs_all_replicas(context: RequestContext, part: RestorePart) -> bool:
     keys = (entry.key for entry in part.entries if entry.key[0] and index.policy_of(entry.key).writes_need == "all")
     if (key := next(keys, None)) is not None and (down := cluster.down_members()):
         detail = (
-            f"Restore interrupted: the policy of the prefix {index.source_of_writes_need(key).decode()!r} has "
-            f"writes_need=all, but {', '.join(down)} cannot be reached. This request wrote nothing. "
+            f"Restore interrupted: {index.demand_on(key, 'writes_need')}, "
+            f"but {', '.join(down)} cannot be reached. This request wrote nothing. "
             "Bring all members back, and run the restore again."
         )
         raise Problem("quorum-unavailable", detail)

@@ -59,10 +59,12 @@ from kvstore.server.http.handlers.multi_key.batch_parsing import (
 )
 from kvstore.server.http.handlers.multi_key.listing import expires_in_field
 from kvstore.server.http.parsing.parameters import QueryParams
+from kvstore.server.http.parsing.policy_defaults import KeyUse
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.responses.failures import failure_problem, key_problem, version_lost_problem
+from kvstore.server.http.responses.policy_causes import PolicyCauses
 from kvstore.server.http.responses.problems import (
     Problem,
     ProblemField,
@@ -128,6 +130,7 @@ class BatchRun:
         sizes: Mapping[bytes, int],
         retry_until_s: float = 0.0,
         session: SessionVersions | None = None,
+        policy_causes: PolicyCauses | None = None,
     ) -> None:
         """Prepare to run a batch.
 
@@ -139,6 +142,7 @@ class BatchRun:
         self._request_id = request_id
         self._caller = caller
         self._session = session
+        self._policy_causes = policy_causes
         self._exempt_policies: tuple[bytes, ...] = ()
         self._sizes = sizes
         self._retry_until_s = retry_until_s
@@ -481,6 +485,9 @@ class BatchRun:
             is_read = isinstance(request, ReadRequest)
             problem = error if isinstance(error, Problem) else self._internal_error(request, error, is_read)
             error.__traceback__ = None  # avoids a reference cycle that would keep all results in memory
+            if self._policy_causes is not None:
+                keys = (request.key,)
+                self._policy_causes.explain_outage(problem, KeyUse(reads=keys) if is_read else KeyUse(writes=keys))
             problem = adjust_for_unhealthy_members(problem, self._service.view)
             default_outcome: Outcome = "none" if is_read else "not-applied"
             return {"key": request.key.decode(), **problem_document(problem, default_outcome, self._request_id)}
@@ -542,4 +549,5 @@ async def prepare_deletes(context: RequestContext, sizes: Mapping[bytes, int]) -
 def _new_run(context: RequestContext, sizes: Mapping[bytes, int], left_s: float) -> BatchRun:
     retry_until_s = context.started_s + RETRY_FRACTION * context.params.timeout_s
     params = replace(context.params, timeout_s=left_s)
-    return BatchRun(context.service, params, context.request_id, context.caller, sizes, retry_until_s, context.session)
+    session, causes = context.session, context.policy_causes()
+    return BatchRun(context.service, params, context.request_id, context.caller, sizes, retry_until_s, session, causes)

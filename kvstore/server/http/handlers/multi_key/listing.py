@@ -23,10 +23,10 @@ from kvstore.cluster.model.requests import ListOk, ListOutcome, ListRequest, Rep
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.snapshots.errors import ListingTooLarge, SnapshotGone, TooFewReplicas
 from kvstore.cluster.snapshots.marks import INDEX_BYTES_MAX, SAVED_BYTES_MAX
-from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.cors import cors_headers
 from kvstore.server.http.admission.bulk_pacing import BUSY_PAGE_KEYS
 from kvstore.server.http.handlers.multi_key.session_listing import page_in_session
+from kvstore.server.http.parsing.listed_ranges import listed_ranges
 from kvstore.server.http.parsing.media_types import asks_for, has_accept_parameter
 from kvstore.server.http.parsing.parameters import LIST_LIMIT
 from kvstore.server.http.pipeline import sessions
@@ -202,15 +202,7 @@ def readable_ranges(context: RequestContext, after: bytes) -> list[KeyRange]:
 
     If nothing is left, return one empty range, so that the response still has a receipt from a quorum.
     """
-    params = context.params
-    requested = KeyRange(params.start.encode(), params.end.encode() or END_OF_KEYS, params.reverse)
-    remaining = requested.after(after) if after else requested
-    ranges = [
-        remaining.within(span.start, span.start + (b"\0" if span.is_single else END_OF_KEYS))
-        for span in context.caller.permissions.permitted_ranges(Permission.READ, params.prefix.encode())
-    ]
-    ranges = [keys for keys in ranges if not keys.is_empty] or [KeyRange(END_OF_KEYS, END_OF_KEYS)]
-    return ranges[::-1] if params.reverse else ranges
+    return listed_ranges(context.params, context.caller.permissions, after) or [KeyRange(END_OF_KEYS, END_OF_KEYS)]
 
 
 def expires_in_field(record: Record | LiveRow, now_ms: int) -> dict[str, float]:
