@@ -43,15 +43,20 @@ class _Answer(NamedTuple):
 
 
 @click.command("health")
-@click.option("--cluster", is_flag=True, help="Check that every key has a majority of healthy replicas instead.")
+@click.option("--cluster", is_flag=True, help="Check that every key has enough healthy replicas instead.")
 @click.option("--without", multiple=True, metavar="NAME", help="With --cluster, leave out this member. Repeatable.")
 @click.option(
     "--without-zone", multiple=True, metavar="ZONE", help="With --cluster, leave out this zone's members. Repeatable."
 )
+@click.option(
+    "--ignore-policies", is_flag=True, help="With --cluster, pass even if a prefix's policy needs more than a majority."
+)
 @connection_options
 @output_option("With json, print a failed check as a JSON error.")
 @click.pass_obj
-def health_command(options: CliOptions, cluster: bool, without: Sequence[str], without_zone: Sequence[str]) -> ExitCode:
+def health_command(
+    options: CliOptions, cluster: bool, without: Sequence[str], without_zone: Sequence[str], ignore_policies: bool
+) -> ExitCode:
     """Check that every endpoint is ready to serve requests.
 
     The exit code is 0 if all endpoints are ready, 5 if one is not, and 7 if a token is missing or was rejected. The
@@ -62,13 +67,16 @@ def health_command(options: CliOptions, cluster: bool, without: Sequence[str], w
     then counts as missing too. These two options need a token if the cluster has tokens. One endpoint that reaches most
     members is enough.
 
+    A key needs a majority of its replicas, or more if the r, w or writes_need of its policy demands that. So no member
+    may stop while a prefix needs all replicas, unless you accept its outage with --ignore-policies.
+
     If a local node's settings are in the environment or in the KVSTORE_CONFIG file, as in the node's container, the
     check uses that node's certificate and root token.
     """
     if cluster:
-        return _check_cluster(options, {"without": without, "without-zone": without_zone})
-    if without or without_zone:
-        raise click.UsageError("--without and --without-zone need --cluster.")
+        return _check_cluster(options, {"without": without, "without-zone": without_zone}, ignore_policies)
+    if without or without_zone or ignore_policies:
+        raise click.UsageError("--without, --without-zone and --ignore-policies need --cluster.")
     if not options.targets_cluster:
         return _check_store(options)
     code, reasons = ExitCode.DONE, []
@@ -94,14 +102,15 @@ def _report(lines: Sequence[str], code: ExitCode) -> ExitCode:
     return code
 
 
-def _check_cluster(options: CliOptions, left_out: dict[str, Sequence[str]]) -> ExitCode:
+def _check_cluster(options: CliOptions, left_out: dict[str, Sequence[str]], ignore_policies: bool) -> ExitCode:
     """Ask the endpoints in turn until one can speak for the cluster, print its answer, and return the exit code."""
     if not options.targets_cluster:
         raise click.UsageError("--cluster needs the nodes of a cluster. For a file or an engine, leave it out.")
     query = urlencode({name: ",".join(values) for name, values in left_out.items() if values})
     answers = []
     for endpoint in map(without_user, options.endpoints):
-        answer = _parse_answer(endpoint, *_fetch(endpoint, f"{CLUSTER_HEALTH}?{query}", CLUSTER_TIMEOUT_S, options))
+        status, body = _fetch(endpoint, f"{CLUSTER_HEALTH}?{query}", CLUSTER_TIMEOUT_S, options)
+        answer = _parse_answer(endpoint, status, body, ignore_policies)
         if answer.is_final:
             answers = [answer]
             break
@@ -111,13 +120,20 @@ def _check_cluster(options: CliOptions, left_out: dict[str, Sequence[str]]) -> E
     return _report([escape_unprintable(answer.text) for answer in answers], code)
 
 
-def _parse_answer(endpoint: str, status: int, body: bytes) -> _Answer:
+def _parse_answer(endpoint: str, status: int, body: bytes, ignore_policies: bool) -> _Answer:
     fields = None
     with suppress(ValueError):
         fields = json.loads(body)
     match status, fields:
         case 200, {"serves_all_keys": True, "summary": str(summary)}:
             return _Answer(ExitCode.DONE, summary, is_final=True)
+        case 503, {"fails_only_for_policies": True, "summary": str(summary), "is_conclusive": bool(is_conclusive)}:
+            if ignore_policies:
+                return _Answer(ExitCode.DONE, summary, is_final=True)
+            advice = (
+                "To accept that, add --ignore-policies. To avoid it, lower the setting with `kvstore policy update`"
+            )
+            return _Answer(ExitCode.NOT_APPLIED, f"{summary} {advice}.", is_final=is_conclusive)
         case 503, {"serves_all_keys": False, "summary": str(summary), "is_conclusive": bool(is_conclusive)}:
             return _Answer(ExitCode.NOT_APPLIED, summary, is_final=is_conclusive)
         case 400, {"code": "bad-parameter", "detail": str(detail)}:

@@ -1,5 +1,7 @@
 """Judges whether every key has a majority of its replicas, and whether it would keep one if more members stopped.
 
+A policy can demand more than a majority. Its prefix is *blocked* while some partition has fewer replicas than that.
+
 The problems, the gauges, the console and `GET /v1/cluster/health` all show this judgement.
 
 A member is *missing* if it cannot take part in a strong write now. It is *doubtful* if it can, but should not be
@@ -15,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.cluster.membership.topology import Placement, Topology
 from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.model.consistency_policies import Demand
 from kvstore.cluster.model.problems import StoreProblem
 from kvstore.server.problems.kinds import Kind, kind_of
 
@@ -38,6 +41,7 @@ class Availability:
     doubtful: Mapping[str, str] = field(default_factory=dict)
     missing_links: Sequence[tuple[str, str]] = ()
     """The source and the target of each connection that does not work."""
+    demands: Sequence[Demand] = ()
 
     @property
     def missing(self) -> dict[str, str]:
@@ -83,6 +87,23 @@ class Availability:
         needed = {node_id for node_ids, margin in margins.items() if margin == 0 for node_id in node_ids}
         return min(margins.values(), default=0), self.topology.names(needed - absent)
 
+    def blocked(self, stopped: Collection[str] = ()) -> list[Demand]:
+        """Return the demands above a majority that are not met now, or once the given members have stopped."""
+        if stopped:
+            return self._unmet(self._needed_sets(), self.unreliable(stopped).keys())
+        return self._unmet(self.topology.replica_sets, self.missing.keys())
+
+    def blocked_by_failures(self, failures: int) -> list[Demand]:
+        """Return the demands above a majority that may not be met if this many more members fail."""
+        return self._unmet(self._needed_sets(), self.unreliable().keys(), failures)
+
+    def _unmet(self, partitions: Sequence[Placement], absent: Set[str], failures: int = 0) -> list[Demand]:
+        if not self.demands:
+            return []
+        absent_ids = self._node_ids(absent)
+        counts = {(len(ids), len({*ids} - absent_ids) - failures) for sets in set(partitions) for ids in sets}
+        return [each for each in self.demands if any(each.replicas(n) > max(left, majority(n)) for n, left in counts)]
+
     def _needed_sets(self) -> Sequence[Placement]:
         """Return both replica sets in every phase of a membership change, which advances while a member is stopped."""
         topology = self.topology
@@ -119,7 +140,8 @@ def judge(view: ClusterView, facts: ClusterFacts | None = None) -> Availability:
             doubtful[member.name] = "sick member"
         elif facts is not None and (doubt := _doubt_about(member.name, facts)):
             doubtful[member.name] = doubt
-    return Availability(view.node_name, view.topology, unreachable, unhealthy, doubtful, view.missing_links)
+    demands = view.policies.consistency.demands()
+    return Availability(view.node_name, view.topology, unreachable, unhealthy, doubtful, view.missing_links, demands)
 
 
 def _doubt_about(name: str, facts: ClusterFacts) -> str | None:

@@ -60,6 +60,13 @@ class Kind(Enum):
         page="placement",
         manual="docs/guides/troubleshooting.md#requests-fail-with-quorum-unavailable",
     )
+    PREFIX_BLOCKED = _Traits(
+        CRITICAL,
+        "Prefix blocked",
+        "Start or repair the missing members, or lower the setting with `kvstore policy update`.",
+        page="policies",
+        manual="docs/guides/monitoring.md#prefixes-that-need-more-than-a-majority",
+    )
     KEYS_UNDER_REPLICATED = _Traits(
         WARNING,
         "Under-replicated keys",

@@ -14,6 +14,7 @@ from kvstore.server.auth.permissions import PermissionSet
 from kvstore.server.auth.visibility import KEY_PERMISSIONS, may_see_prefix, may_see_token, permitted_ranges
 from kvstore.server.problems import members
 from kvstore.server.problems.availability import Availability, availability_problems
+from kvstore.server.problems.blocked_prefixes import blocked_prefix_problems
 from kvstore.server.problems.collector import ClusterFacts
 from kvstore.server.problems.kinds import STORE_PROMOTED, Kind, by_severity
 from kvstore.server.problems.quotas import ENCLOSING_QUOTA_FULL, quota_problems
@@ -44,6 +45,7 @@ def list_problems(
             *members.cluster_problems(overview, facts.reports),
             *_member_problems(overview, facts),
             *(availability_problems(availability) if availability else ()),
+            *(blocked_prefix_problems(availability, caller.permissions) if availability else ()),
             *_performance_problems(overview, facts),
             *_quota_problems(facts, caller.permissions),
             *_dropped_changes(facts, caller.permissions),

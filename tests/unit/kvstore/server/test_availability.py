@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 
 from kvstore.cluster.membership.topology import ChangePhase, Member, MembershipChange, Placement, Topology
+from kvstore.cluster.model.consistency_policies import ConsistencyPolicies, Demand
+from kvstore.cluster.model.policies import PolicyTable
 from kvstore.cluster.model.problems import MemberReport, StoreProblem
 from kvstore.server.member.cluster_view import MemberView, SicknessView
 from kvstore.server.problems.availability import Availability, availability_problems, judge, zones_with_majority
@@ -16,6 +18,7 @@ from kvstore.server.problems.grouping import main_problems
 from kvstore.server.problems.kinds import Kind, by_severity
 
 NAMES = "abcdef"
+NO_POLICIES = SimpleNamespace(consistency=ConsistencyPolicies(PolicyTable()))
 
 
 def placement(sets: str) -> Placement:
@@ -106,7 +109,9 @@ def test_member_is_reliable_only_if_it_has_just_reported_a_sound_replica() -> No
     def doubts(*reported: StoreProblem | None, **fields: Any) -> tuple[bool, bool]:
         """Return whether b, whose heartbeats arrive, is missing, and whether it is unreliable."""
         member = MemberView("b", 1, None, "", "", "alive", None, **fields)
-        view: Any = SimpleNamespace(node_name="a", topology=topology("abc"), members=[member], missing_links=[])
+        view: Any = SimpleNamespace(
+            policies=NO_POLICIES, node_name="a", topology=topology("abc"), members=[member], missing_links=[]
+        )
         reports = {} if None in reported else {"b": MemberReport(list(filter(None, reported)))}
         facts: Any = SimpleNamespace(reports=reports)
         return "b" in judge(view, facts).missing, "b" in judge(view, facts).unreliable()
@@ -117,3 +122,28 @@ def test_member_is_reliable_only_if_it_has_just_reported_a_sound_replica() -> No
     for kind in (Kind.MEMBER_NOT_READY, Kind.MEMBER_SICK, Kind.DATA_LOST, Kind.CORRUPT_RECORDS, Kind.DISK_READS_FAIL):
         assert doubts(kind.problem("", member="b")) == (False, True)
     assert doubts(unfit=("recovering",)) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("sets", "down", "stopped", "value", "is_blocked"),
+    [
+        ("abc", "", "", "all", False),
+        ("abc", "", "b", "all", True),
+        ("abc", "b", "", "all", True),
+        ("abc", "b", "", 2, False),
+        ("abc", "b", "", 7, True),
+        ("abcde", "", "b", 4, False),
+        ("abcde", "c", "b", 4, True),
+        ("abcde", "bc", "", 4, True),
+    ],
+)
+def test_policy_that_demands_more_than_a_majority_fails_the_check(sets, down, stopped, value, is_blocked) -> None:
+    health = describe_health(seen(sets, down, demands=[Demand("p/", "w", value)]), set(stopped))
+    assert (health.serves_all_keys, health.fails_only_for_policies) == (not is_blocked, is_blocked)
+    assert health.blocked_prefixes == ["p/"] * is_blocked
+
+
+def test_failure_tolerance_excepts_a_prefix_that_needs_all_replicas() -> None:
+    availability = seen("abc", demands=[Demand("p/", "writes_need", "all")])
+    assert describe_health(availability).summary.endswith("outage, except for the prefix 'p/' (writes_need=all).")
+    assert not describe_health(availability, "bc").fails_only_for_policies

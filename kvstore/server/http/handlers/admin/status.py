@@ -86,7 +86,7 @@ async def overview(context: RequestContext) -> Response:
     facts = await service.problems.collect()
     fields = to_builtins(describe_cluster(service))
     availability = judge(service.view, facts)
-    fields["health"] = to_builtins(cluster_health(service.view, availability, facts.are_tokens_current))
+    fields["health"] = to_builtins(cluster_health(service.view, availability, facts.are_tokens_current, context.caller))
     fields |= {"stored": facts.stored_keys(), "staged": facts.staged_steps()}
     as_member = None if service.view.is_outside_cluster else availability
     problems = service.problem_presenter.present(fields, facts, as_member, context.caller, service.wall_ms())
