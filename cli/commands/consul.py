@@ -17,7 +17,7 @@ import click
 
 from kvstore.api.parsers.addresses import HostPort, parse_address, parse_host
 from kvstore.api.parsers.text_files import read_token, redact_path
-from kvstore.cli.common.connect import create_client
+from kvstore.cli.common.connect import create_tool_client
 from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, Decorated, ParsedType, connection_options, file_option, option
@@ -195,7 +195,7 @@ async def _serve(options: CliOptions, settings: Settings, timeout_s: float) -> N
         url = f"{'https' if settings.tls else 'http'}://{HostPort(settings.host, port)}"
         note(f"kvstore: serving Consul's key-value API on {url}")
 
-    async with create_client(options, "strong", routing=True, timeout_s=timeout_s) as client:
+    async with create_tool_client(options, "strong", routing=True, timeout_s=timeout_s) as client:
         try:
             with suppress(asyncio.CancelledError):  # A signal is the normal way to stop a server.
                 await Gateway(client, settings).serve(announce)

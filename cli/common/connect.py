@@ -129,6 +129,13 @@ def create_client(options: CliOptions, consistency: Consistency | None = None, *
     return AsyncClient(create_store(options, **store_options), consistency=consistency)
 
 
+def create_tool_client(options: CliOptions, consistency: Consistency | None, **store_options: Any) -> AsyncClient:
+    """Return a client like `create_client()`, whose reads do not take their `r` from the policies of prefixes."""
+    client = create_client(options, consistency, **store_options)
+    client._ignore_policy_r()  # noqa: SLF001 - applications must follow the policies
+    return client
+
+
 def create_store(options: CliOptions, *, routing: bool = False, **store_options: Any) -> Store:
     """Return the Store that `options` select, without opening it. Raises UsageError for an invalid address.
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.api.failures.outages import OUTAGES
-from kvstore.cli.common.connect import create_client
+from kvstore.cli.common.connect import create_tool_client
 from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import (
@@ -92,7 +92,7 @@ def run_transfer[Result](
     assert options.timeout is not None
     progress = ProgressDisplay(command_name)
     # A put with an unknown outcome may be retried, because the retry writes the same value.
-    client = create_client(
+    client = create_tool_client(
         options, options.consistency, timeout_s=options.timeout, routing=options.routing, may_repeat=True, is_bulk=True
     )
     started_s = time.monotonic()

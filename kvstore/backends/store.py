@@ -100,6 +100,11 @@ class CallOptions(Struct, frozen=True):
     """The prefixes whose quota and size limit do not apply to the puts of a strong batch. Only a copy sets this."""
     max_staleness_s: float | None = None
     """The bound on the staleness of a read or a batch of reads. A store may ignore it, and read at the strong level."""
+    ignores_policy_r: bool = False
+    """True if a read without `r` needs only as many replicas as its level does, whatever the policies' defaults are.
+
+    Tools and watches set it, because one prefix with `r=all` would otherwise stop them while a member is down.
+    """
 
 
 class ReceivedPage(Struct, frozen=True):

@@ -10,7 +10,7 @@ from kvstore.client.async_client import AsyncClient
 from kvstore.errors import NotFound, QuotaExceeded
 from kvstore.values import Compare, Delete, Get, Put, Touch, Value, Written
 
-_RENEWAL = CallOptions("strong", is_renewal=True)
+_RENEWAL = CallOptions("strong", is_renewal=True, ignores_policy_r=True)
 
 
 async def get_for_renewal(client: AsyncClient, key: str) -> Value | None:
@@ -48,7 +48,8 @@ async def change_holders(
 
 async def exists_without_waiting(client: AsyncClient, key: str) -> bool:
     """Return whether a key exists. Raise Overloaded at once if the token's rate is used up."""
-    return await (await store_of(client)).exists(key, CallOptions("strong", waits_for_rate_limit=False))
+    options = CallOptions("strong", waits_for_rate_limit=False, ignores_policy_r=True)
+    return await (await store_of(client)).exists(key, options)
 
 
 async def store_of(client: AsyncClient) -> Store:

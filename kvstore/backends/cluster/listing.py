@@ -13,7 +13,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.parsers.durations import seconds_until
 from kvstore.api.paths import COUNT, LISTING
 from kvstore.backends.cluster.encoding import responses, sessions
-from kvstore.backends.cluster.encoding.requests import query_of
+from kvstore.backends.cluster.encoding.requests import read_query_of
 from kvstore.backends.cluster.encoding.responses import Result
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
@@ -44,7 +44,7 @@ class HttpPageReader:
         if self._options.snapshot is not None:
             limit = min(limit, LIST_LIMIT_MAX)
         values = "true" if self._options.with_values else None
-        query = query_of(self._options, prefix=prefix or None, values=values, after=after, limit=limit)
+        query = read_query_of(self._options, prefix=prefix or None, values=values, after=after, limit=limit)
         listing = self._options.listing
         reverse = "true" if listing.reverse else ""
         texts = {"start": listing.start, "end": listing.end, "reverse": reverse, "delimiter": listing.delimiter}
@@ -54,7 +54,7 @@ class HttpPageReader:
 
     async def count(self, prefix: str, after: str | None) -> PageCount:
         """Return the number of keys in one page, and the key after which to continue."""
-        query = query_of(self._options, prefix=prefix or None, after=after)
+        query = read_query_of(self._options, prefix=prefix or None, after=after)
         return await self._fetch(prefix, Request("GET", COUNT, query, is_open_ended=True), _count_of)
 
     async def _fetch(self, prefix: str, request: Request, decode: _PageDecoder[Result]) -> Result:

@@ -25,7 +25,14 @@ from kvstore.api.paths import BATCH, EXEMPT_POLICIES, HELD_LOCKS, LISTING, WHOAM
 from kvstore.api.rules import validation
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.encoding import responses, sessions
-from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_of, with_change_id, with_idempotency_key
+from kvstore.backends.cluster.encoding.requests import (
+    JSON,
+    query_of,
+    read_query_of,
+    request_of,
+    with_change_id,
+    with_idempotency_key,
+)
 from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
 from kvstore.backends.cluster.locks import HttpLocks
 from kvstore.backends.cluster.nodes import Nodes, Request, rejects_idempotency_key
@@ -333,7 +340,8 @@ class HttpStore:
         body = canonical_batch_body.batch_body(operations)
         has_values = any(issubclass(kind, values.Get | values.Incr | values.Append) for kind in kinds)
         first_key = operations[0].key.encode() if operations and not has_values else None
-        request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads), routing_key=first_key)
+        query = read_query_of(options) if all(reads) else query_of(options)
+        request = Request("POST", BATCH, query, JSON, body, may_repeat=all(reads), routing_key=first_key)
         if _needs_level(options) and any(issubclass(kind, _CHANGES) for kind in kinds):
             request = replace(request, needs_level=True)
         if options.exempt_policies:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from kvstore.api.headers.sessions import SessionVersions
 from kvstore.backends.arguments import optional, to_idempotency_key, to_replica_count, to_seconds, to_text
 from kvstore.backends.store import CallOptions, StoreOpener
@@ -21,6 +23,11 @@ class ClientBase:
         self._session = session
         self._default_options = CallOptions(self._consistency, session=session)
         self._strong_options = CallOptions("strong", session=session)
+
+    def _ignore_policy_r(self) -> None:
+        """Set CallOptions.ignores_policy_r for all later calls. Only kvstore's own tools do so."""
+        self._default_options = replace(self._default_options, ignores_policy_r=True)
+        self._strong_options = replace(self._strong_options, ignores_policy_r=True)
 
     def _call_options(
         self,
@@ -41,6 +48,7 @@ class ClientBase:
             optional(to_seconds, "timeout", timeout),
             optional(to_idempotency_key, "idempotency_key", idempotency_key),
             session=self._session,
+            ignores_policy_r=self._default_options.ignores_policy_r,
         )
 
 

@@ -131,7 +131,8 @@ class AtomicSubscription(Subscription):
         confirm = self._subscriber.begin_check()
         listed = snapshots.MemorySink()
         store = await self._open_store()
-        await snapshots.scan(store, self._subscriber.settings.prefix, None, None, CallOptions(with_values=True), listed)
+        options = CallOptions(with_values=True, ignores_policy_r=True)
+        await snapshots.scan(store, self._subscriber.settings.prefix, None, None, options, listed)
         if self._has_ended:
             return
         unlisted = self._contents.values.copy()

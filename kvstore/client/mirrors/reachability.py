@@ -21,11 +21,12 @@ def is_outage(error: Exception) -> bool:
 
 async def wait_for_outage(open_store: StoreOpener, prefix: str) -> None:
     """Return once the store fails to answer a small strong read."""
+    options = CallOptions("strong", timeout_s=PROBE_TIMEOUT_S, ignores_policy_r=True)
     while True:
         await timers.sleep(PROBE_PAUSE_S)
         try:
             async with timers.timeout(PROBE_TIMEOUT_S):
-                await (await open_store()).page(prefix, None, 1, CallOptions("strong", timeout_s=PROBE_TIMEOUT_S))
+                await (await open_store()).page(prefix, None, 1, options)
         except Exception as error:  # The watch reports any other error.
             if isinstance(error, TimeoutError) or is_outage(error):
                 return

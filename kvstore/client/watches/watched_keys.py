@@ -38,6 +38,7 @@ from kvstore.values import Entry
 
 T = TypeVar("T")
 
+_STRONG = CallOptions("strong", ignores_policy_r=True)
 DELETED_KEYS_MAX = 100_000
 """How many deleted keys a watch remembers, in order to drop late put events for those keys.
 
@@ -85,7 +86,7 @@ class WatchedKeys:
         """
         store = await self._open_store()
         if self._is_one_key:  # A stream and a listing hide a key that the token may not read, whereas a read fails.
-            await store.exists(self._prefix, CallOptions("strong"))
+            await store.exists(self._prefix, _STRONG)
         if is_catching_up := bool(after):
             self._unreported = await self._listed_versions(store)
         changes = store.changes(self._prefix, after, with_values=self._values, freshness=freshness)
@@ -190,7 +191,7 @@ class WatchedKeys:
         return new
 
     async def _is_stored(self, store: Store, event: Event) -> bool:
-        page = await self._with_retries(partial(store.page, event.key, None, 1, CallOptions("strong")))
+        page = await self._with_retries(partial(store.page, event.key, None, 1, _STRONG))
         return any((entry.key, entry.version) == (event.key, event.version) for entry in page.entries)
 
     def _remember(self, event: Event) -> Event:
@@ -224,7 +225,7 @@ class WatchedKeys:
         """Yield the watched keys at one moment, as a single page."""
         listed = snapshots.MemorySink()
         limit = 1 if self._is_one_key else None
-        options = CallOptions(with_values=self._values)
+        options = CallOptions(with_values=self._values, ignores_policy_r=True)
         version = await self._with_retries(partial(snapshots.scan, store, self._prefix, None, limit, options, listed))
         self._snapshot_version = "" if version is None else version_text(version)
         yield [entry for entry in listed.entries if not self._is_one_key or entry.key == self._prefix]
@@ -263,7 +264,7 @@ class WatchedKeys:
         after = None
         limit = 1 if self._is_one_key else LIST_LIMIT_MAX
         while True:
-            read = partial(store.page, self._prefix, after, limit, CallOptions("strong", with_values=with_values))
+            read = partial(store.page, self._prefix, after, limit, replace(_STRONG, with_values=with_values))
             page = await (self._with_retries(read) if retry else pauses.repeat_if_paused(read))
             if self._is_one_key and page.entries:  # A key sorts before all longer keys that start with it.
                 yield page.entries if page.entries[0].key == self._prefix else ()

@@ -37,11 +37,19 @@ def query_of(options: CallOptions, **extra: str | int | None) -> dict[str, str]:
     return {name: str(value) for name, value in parameters.items() if value is not None}
 
 
+def read_query_of(options: CallOptions, **extra: str | int | None) -> dict[str, str]:
+    """Return the same as query_of(), for a request that only reads."""
+    query = query_of(options, **extra)
+    if options.ignores_policy_r and options.max_staleness_s is None:
+        query.setdefault("r", "one" if options.consistency in ("weak", "eventual") else "quorum")
+    return query
+
+
 def request_of(step: TxnStep, options: CallOptions, *, may_repeat: bool = False) -> Request:
     """Build the request that reads or writes one key."""
     spec = spec_of(step)
     path = spec.path + (step.key if _NEEDS_NO_QUOTING(step.key) else quote(step.key, safe="/"))
-    query = query_of(options)
+    query = read_query_of(options) if options.ignores_policy_r and isinstance(step, Get) else query_of(options)
     headers = _condition_headers(step)
     if options.is_renewal:
         headers[RENEWAL] = "true"
