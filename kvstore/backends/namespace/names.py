@@ -82,7 +82,7 @@ class Names:
 
     def relative_error(self, error: KvstoreError, idempotency_key: str | None = None) -> KvstoreError:
         """Return the error with the caller's names in its fields. Other calls may share the original error."""
-        names = {field: error.fields.get(field) for field in ("key", "prefix", "name")}
+        names = {field: error.fields.get(field) for field in ("key", "prefix", "name", "policy")}
         changed = {field: self.relative(name) for field, name in names.items() if isinstance(name, str)}
         detail = error.detail
         if idempotency_key is not None:
