@@ -5,7 +5,8 @@ A web page in a user's browser can reach a node on that user's machine or networ
 - The Host header must name this cluster. This defeats DNS rebinding, because a page that points its own DNS name at
   the node's address still sends its own name.
 - If the request has an Origin header, which browsers add, the origin must be this node, an allowed host, or one
-  of the CORS origins (cors.py).
+  of the CORS origins (cors.py). A page may write only if it can read the response, so a write must come from the
+  request's own origin or from a CORS origin.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class RequestGuard:
 
         Args:
             own_hosts: The host names in this node's configuration.
-            allowed_hosts: The hosts in `--allowed-hosts`. Web pages from these hosts may also use the node.
+            allowed_hosts: The hosts in `--allowed-hosts`. Pages that a proxy serves there may use the node.
             member_hosts: Returns the names and host names of the current cluster members.
             scheme: "http" or "https", whichever this node serves.
             cors: The policy for `--cors-origins`, or None if that setting is empty.
@@ -97,13 +98,14 @@ class RequestGuard:
         scheme, _, authority = origin.lower().partition("://")
         is_same_origin = scheme == self._scheme and authority == host.lower()
         is_allowed_host = scheme in ("http", "https") and host_name(authority) in self._allowed_hosts
-        if is_same_origin or (is_allowed_host and not _is_cross_origin_write(request)):
+        if (is_same_origin or is_allowed_host) and not _is_cross_origin_write(request, scheme, authority):
             return
         if self.cors is None or not self.cors.allows(origin):
             raise Problem(
                 "forbidden",
-                f"Origin not allowed: web pages from {origin!a:.80} may not use this node. To allow them, add their "
-                "origin to the node's --cors-origins. Add the host of a proxy to --allowed-hosts instead.",
+                f"Origin not allowed: web pages from {origin!a:.80} may not use this node. Nothing was done. To allow "
+                "them, add their origin to the node's --cors-origins. If a proxy serves both the page and the node, "
+                "add its host to --allowed-hosts instead, and have it pass the Host header unchanged.",
             )
         # A browser adds a stored password even to requests that need no preflight, such as the POST of a form.
         if request.headers.get(hdrs.AUTHORIZATION, "").lower().startswith("basic"):
@@ -114,10 +116,20 @@ class RequestGuard:
             )
 
 
-def _is_cross_origin_write(request: AnyRequest) -> bool:
-    """Return True if the browser would report the write as failed, unless the response has CORS headers."""
-    is_read = request.method in (hdrs.METH_GET, hdrs.METH_HEAD)
-    return not is_read and request.headers.get("Sec-Fetch-Site") in ("same-site", "cross-site")
+def _is_cross_origin_write(request: AnyRequest, scheme: str, authority: str) -> bool:
+    """Return True if the browser would report the write as failed, unless the response has CORS headers.
+
+    `scheme` and `authority` are those of the page. Behind a proxy, the node does not know the scheme of the request.
+    """
+    headers = request.headers
+    if request.method in (hdrs.METH_GET, hdrs.METH_HEAD):
+        return False
+    if (site := headers.get("Sec-Fetch-Site")) is not None:  # Browsers send it only over HTTPS and to localhost.
+        return site in ("same-site", "cross-site")
+    if headers.get("X-Requested-With") == "console":  # Across origins, this header would have needed a preflight.
+        return False
+    default_port = ":443" if scheme == "https" else ":80"
+    return authority != headers.get(hdrs.HOST, "").lower().removesuffix(default_port)
 
 
 def to_origin_form(request: BaseRequest, own_scheme: str) -> BaseRequest:

@@ -59,7 +59,7 @@ async def test_host_header_must_name_this_node_a_member_or_an_allowed_host(
     ("origin", "status"),
     [
         ("http://127.0.0.1:7001", 200),
-        ("https://store.example.org", 200),
+        ("https://store.example.org", 403),
         ("http://127.0.0.1:9999", 403),
         ("https://127.0.0.1:7001", 403),
         ("http://evil.example", 403),
@@ -67,9 +67,7 @@ async def test_host_header_must_name_this_node_a_member_or_an_allowed_host(
         ("", 403),
     ],
 )
-async def test_origin_header_must_match_the_host_or_an_allowed_host(
-    start_node: StartNode, origin: str, status: int
-) -> None:
+async def test_origin_of_a_write_must_match_the_host(start_node: StartNode, origin: str, status: int) -> None:
     node = await start_node(allowed_hosts=("store.example.org",))
     headers = {"Host": "127.0.0.1:7001", "Origin": origin}
     response = await node.request("PUT", "/v1/kv/k", data=b"v", headers=headers)
@@ -86,6 +84,33 @@ async def test_page_of_an_allowed_host_writes_only_if_it_can_read_the_response(s
     node = await start_node(allowed_hosts=("store.example.org",), cors_origins=cors_origins)
     response = await node.request("POST", "/v1/incr/n", headers={"Origin": PAGE_ORIGIN, "Sec-Fetch-Site": site})
     assert (response.status, bool(node.records)) == (status, status == 200)
+
+
+@pytest.mark.parametrize(
+    ("origin", "headers", "status"),
+    [
+        ("http://store.example.org", {"Host": "store.example.org"}, 200),
+        ("http://store.example.org", {"Host": "store.example.org:80"}, 200),
+        ("https://store.example.org:8443", {"Host": "store.example.org:8443"}, 200),
+        ("http://store.example.org", {"Host": "127.0.0.1", "X-Requested-With": "console"}, 200),
+        ("http://store.example.org", {"Host": "127.0.0.1", "X-Requested-With": "org.example.webview"}, 403),
+        ("http://store.example.org", {"Host": "store.example.org:7001"}, 403),
+        ("http://store.example.org", {"Host": "store.example.org", "Sec-Fetch-Site": "cross-site"}, 403),
+        ("http://evil.example", {"Host": "127.0.0.1", "X-Requested-With": "console"}, 403),
+    ],
+)
+async def test_page_behind_a_proxy_writes_only_to_its_own_origin(start_node, origin, headers, status):
+    node = await start_node(allowed_hosts=("store.example.org",))
+    response = await node.request("POST", "/v1/incr/n", headers={"Origin": origin, **headers})
+    assert (response.status, bool(node.records)) == (status, status == 200)
+
+
+async def test_read_of_a_page_does_not_admit_its_write_with_the_same_headers(start_node: StartNode) -> None:
+    node = await start_node(allowed_hosts=("store.example.org",))
+    headers = {"Origin": PAGE_ORIGIN, "Content-Length": "0"}
+    for _ in range(3):  # The node caches the parsed headers, together with the checks that they have passed.
+        assert (await node.request("GET", "/v1/kv/n", headers=headers)).status == 404
+    assert (await node.request("POST", "/v1/incr/n", headers=headers)).status == 403
 
 
 async def test_unknown_path_returns_404(node: HttpNode) -> None:
