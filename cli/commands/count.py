@@ -6,7 +6,7 @@ import click
 
 from kvstore.backends import prefixes, snapshots
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.keys.options import warn_of_unfenced_listing
+from kvstore.cli.common.keys.options import refuse_inherited_fence
 from kvstore.cli.common.keys.requests import run_request
 from kvstore.cli.common.keys.results import key_count_progress, show_number
 from kvstore.cli.common.options import KEY, DashArgumentCommand, file_option, option, request_options
@@ -23,7 +23,7 @@ def count_command(options: CliOptions, *, prefix: str, snapshot: bool) -> None:
 
     Without --snapshot, the keys are counted page by page, so a key that moves may be counted twice or not at all.
     """
-    warn_of_unfenced_listing()
+    refuse_inherited_fence("A count")
     if snapshot:
         snapshots.require_strong(options.consistency)
     with key_count_progress("counted") as on_progress:

@@ -16,7 +16,7 @@ from kvstore.api.rules import validation
 from kvstore.backends import snapshots
 from kvstore.cli.common.errors import CommandFailed, ExitCode, not_on_windows
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.keys.options import warn_of_unfenced_listing
+from kvstore.cli.common.keys.options import refuse_inherited_fence
 from kvstore.cli.common.keys.value_files import refuse_to_overwrite_store
 from kvstore.cli.common.options import option
 from kvstore.cli.common.terminal.interruptible_output import InterruptibleOutput
@@ -66,7 +66,7 @@ def export_command(
     """
     if snapshot:
         snapshots.require_strong(options.consistency)
-    warn_of_unfenced_listing()
+    refuse_inherited_fence("An export")
     snapshot = validation.level(options.consistency or "strong") is Level.STRONG
     if (store_file := options.chosen_file()) is not None and not os.path.exists(store_file):
         raise click.UsageError(f"The store {store_file} does not exist. Nothing was exported.")

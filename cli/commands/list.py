@@ -13,7 +13,7 @@ from kvstore.backends import snapshots
 from kvstore.backends.arguments import to_list_options
 from kvstore.backends.store import CallOptions, Store
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.keys.options import warn_of_unfenced_listing
+from kvstore.cli.common.keys.options import refuse_inherited_fence
 from kvstore.cli.common.keys.requests import run_request
 from kvstore.cli.common.keys.results import entry_fields, show_receipt
 from kvstore.cli.common.options import KEY, DashArgumentCommand, file_option, option, reading_options
@@ -41,7 +41,7 @@ def list_command(
 
     Without --snapshot, the keys are read page by page, so the listing may show only a part of a transaction.
     """
-    warn_of_unfenced_listing()
+    refuse_inherited_fence("A listing")
     columns = ["key", *(["is_prefix"] if view["delimiter"] else []), "version", "size", "content_type", "expires_in"]
     columns += ["value"] if values else []
 

@@ -19,6 +19,7 @@ from kvstore.backends.events import Event
 from kvstore.cli.common.connect import create_client
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.keys.options import refuse_inherited_fence
 from kvstore.cli.common.options import DURATION, DashArgumentCommand, option, store_options
 from kvstore.cli.common.processes.child_process import CannotStart, CommandProcess, reap_orphans
 from kvstore.cli.common.signals import run
@@ -58,6 +59,8 @@ def watch_command(
     The watch reconnects automatically. It reports on stderr when it disconnects, when it reconnects, and when it
     rereads all keys with the prefix because it may have missed changes.
     """
+    if not command:  # COMMAND inherits the token, and runs again for a late write of an earlier holder.
+        refuse_inherited_fence("A watch")
     if exact and not prefix:
         raise click.UsageError("--exact needs a key. The syntax is: kvstore watch KEY --exact")
     if command and shutil.which(command[0]) is None:

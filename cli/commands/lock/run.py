@@ -73,9 +73,9 @@ def run_command(options: CliOptions, /, *, command: tuple[str, ...], owner: str 
     `lock run` on the same store.
 
     Inside COMMAND, `kvstore txn` and the commands that read or write one key are fenced automatically, and are refused
-    unless they use strong consistency. `import`, `copy`, `rollback` and `delete --prefix` cannot send the token, and
-    refuse to write keys. `list`, `count` and `export` read without it, and say so. For keys that the lock does not
-    protect, unset the variable: `env -u KVSTORE_FENCE kvstore get KEY`.
+    unless they use strong consistency. `list`, `count`, `usage`, `export`, `history`, `import`, `rollback`,
+    `delete --prefix`, a `copy` into a store and a `watch` without a command cannot send the token, and are refused. For
+    keys that the lock does not protect, unset the variable: `env -u KVSTORE_FENCE kvstore list PREFIX`.
 
     \b
     The exit code is that of COMMAND, or one of these:

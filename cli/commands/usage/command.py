@@ -10,6 +10,7 @@ from kvstore.cli.commands.usage.render import show_report
 from kvstore.cli.commands.usage.report import UsageReport
 from kvstore.cli.common.admin.membership_progress import format_size
 from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.keys.options import refuse_inherited_fence
 from kvstore.cli.common.keys.requests import run_request
 from kvstore.cli.common.keys.results import PROGRESS_DELAY_S
 from kvstore.cli.common.options import KEY, DashArgumentCommand, option, timed_store_options
@@ -42,6 +43,7 @@ def usage_command(options: CliOptions, *, prefix: str, depth: int, delimiter: st
     tombstones, expired values, locks, votes and other internal data. A size is the length of the keys plus the length
     of their values, for one replica.
     """
+    refuse_inherited_fence("A usage report")
     report = UsageReport(prefix, limit or (JSON_FOLDERS if wants_json(options.output) else TABLE_FOLDERS))
 
     async def measure(store: Store, call_options: CallOptions) -> None:

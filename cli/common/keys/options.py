@@ -11,7 +11,6 @@ from msgspec import UNSET, UnsetType
 from kvstore.api.parsers.durations import parse_seconds
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, Decorated, atomic_options, combine_options, option
-from kvstore.cli.common.terminal.output import note
 from kvstore.values import Fence
 
 if_match_option = option(
@@ -95,18 +94,13 @@ def parse_fence(fence: str | None, environment: Mapping[str, str]) -> Fence | No
     return Fence(lock, int(number))
 
 
-def refuse_inherited_fence(writer: str) -> None:
-    """Raise UsageError under `lock run`. `writer` names work that writes keys without a token, such as "An import"."""
+def refuse_inherited_fence(work: str) -> None:
+    """Raise UsageError under `lock run`. `work` names what reads or writes keys without a token, such as "An import".
+
+    A read without the token would let an earlier holder write between that read and a write that depends on it.
+    """
     if os.environ.get("KVSTORE_FENCE"):
         raise click.UsageError(
-            f"{writer} cannot send a fencing token. Nothing was changed. Unset KVSTORE_FENCE for this command."
-        )
-
-
-def warn_of_unfenced_listing() -> None:
-    """Under `lock run`, say that a read of many keys does not fence off earlier holders of the lock."""
-    if os.environ.get("KVSTORE_FENCE"):
-        note(
-            "kvstore: this command sends no fencing token, so an earlier holder of the lock can still write these "
-            "keys; read the keys that the lock protects with `kvstore get` or `kvstore txn`"
+            f"{work} cannot send a fencing token. Nothing was changed. For keys that the lock protects, use "
+            "`kvstore txn` or the commands for one key. For other keys, put `env -u KVSTORE_FENCE` before this command."
         )

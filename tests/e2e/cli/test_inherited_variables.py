@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from kvstore.cli.main import COMMANDS
+from tests.contracts.released.names import commands, option_names
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import kvstore_command
 
@@ -56,15 +58,38 @@ def test_read_of_one_key_fences_off_the_earlier_holder_or_is_refused(cli: Cli, c
                 client.put(name, "6", fence=earlier)
 
 
-def test_commands_for_many_keys_do_not_drop_the_fencing_token_silently(tmp_path: Path) -> None:
+REFUSED_UNDER_A_LOCK = {
+    "list": "--values",
+    "count": "",
+    "usage": "",
+    "export": "-",
+    "watch": "--initial",
+    "rollback": "--prefix k --to 1h --yes",
+    "import": "{directory}/in.env",
+    "copy": "{directory}/app.db {directory}/copy.db",
+}
+"""The commands that read or write keys and have no `--fence`, with arguments."""
+NEED_NO_FENCE = {
+    *("dev", "serve", "demo", "check", "put-back", "certs", "status", "top", "health", "cluster", "token", "repair"),
+    *("lock", "elect", "vote", "policy", "promote", "demote", "replicas"),  # None of these has the value of a key.
+    *("backup", "restore"),  # A backup decides no write, and a restore needs a new cluster, which has no lock.
+    *("consul", "loadtest", "verify"),  # These serve other programs, or use their own keys.
+    "history",
+}
+
+
+def test_every_command_sends_the_fencing_token_or_is_refused_or_needs_none() -> None:
+    fenced = {name.removeprefix("kvstore ") for name, command in commands() if "--fence" in option_names(command)}
+    assert set(COMMANDS) - fenced == {*REFUSED_UNDER_A_LOCK, *NEED_NO_FENCE}
+
+
+def test_commands_for_many_keys_are_refused_under_a_lock(tmp_path: Path) -> None:
     path = tmp_path / "app.db"
     assert Cli([f"file:{path}"])("put", "k", "v").code == 0
     cli = Cli([f"file:{path}"], {"KVSTORE_LOCK": "job", "KVSTORE_FENCE": "1"})
     (tmp_path / "in.env").write_text("k=1\n")
-    for command in (f"import {tmp_path}/in.env", f"copy {path} {tmp_path}/copy.db"):
-        refused = cli(*command.split())
-        assert (refused.code, "cannot send a fencing token" in refused.err) == (2, True), command
-    for command in ("list --values", "count", "export -"):
-        read = cli(*command.split())
-        assert (read.code, "sends no fencing token" in read.err) == (0, True), command
+    for command, arguments in REFUSED_UNDER_A_LOCK.items():
+        refused = cli(command, *arguments.format(directory=tmp_path).split())
+        assert (refused.code, refused.out, "cannot send a fencing token" in refused.err) == (2, b"", True), command
+    assert cli("list", KVSTORE_FENCE="").code == 0
     assert cli("copy", str(path), f"{tmp_path}/app.kvbackup").code == 0

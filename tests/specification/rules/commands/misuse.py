@@ -59,6 +59,9 @@ INVALID_UNDER_A_LOCK = (
     "put {key} 1 --consistency=weak",
     "get {key} --consistency=weak",
     "exists {key} --consistency=weak",
+    "list --values",
+    "count",
+    "export -",
     "import {path}",
     "copy {address} {missing}",
 )
