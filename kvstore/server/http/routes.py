@@ -34,10 +34,10 @@ from kvstore.server.http.idempotency.recorded_responses import idempotent, look_
 from kvstore.server.http.idempotency.replays import replaying
 from kvstore.server.http.operation_names import operation_name
 from kvstore.server.http.parsing import key_uses
-from kvstore.server.http.parsing.conditions import reject_fence
 from kvstore.server.http.parsing.key_path import decode_key, decode_name
 from kvstore.server.http.parsing.lock_bodies import VOTE_BODY_BYTES_MAX
 from kvstore.server.http.parsing.media_types import reject_content_encoding, require_acceptable, require_json
+from kvstore.server.http.parsing.route_headers import AcceptedHeaders
 from kvstore.server.http.pipeline.context import Handler, RequestContext
 from kvstore.server.http.pipeline.route import HeaderCheck, Route, Serve
 from kvstore.server.http.pipeline.route_table import RouteTable
@@ -98,23 +98,23 @@ def _accepts_json(headers: Headers) -> None:
     require_acceptable(headers, "application/json")
 
 
-def _no_body(headers: Headers) -> None:
-    """Check the headers of a request without a body: it must accept JSON and must not carry a fencing token."""
-    reject_fence(headers)
-    _accepts_json(headers)
-
-
 def _json_body(headers: Headers) -> None:
-    """Check the headers of a request with a JSON body: it must accept JSON and must not carry a fencing token."""
-    _no_body(headers)
+    """Check the media types of a request with a JSON body."""
+    _accepts_json(headers)
     require_json(headers)
     reject_content_encoding(headers)
 
 
 def _optional_body(headers: Headers) -> None:
-    """Check the headers of a request with an optional body: it must accept JSON and must not carry a fencing token."""
-    _no_body(headers)
+    """Check the media types of a request with an optional body."""
+    _accepts_json(headers)
     reject_content_encoding(headers)
+
+
+def _check_headers(accepted: AcceptedHeaders, check_media_types: HeaderCheck | None, headers: Headers) -> None:
+    accepted.check(headers)
+    if check_media_types is not None:
+        check_media_types(headers)
 
 
 class _Routes:
@@ -133,17 +133,21 @@ class _Routes:
         requires: Requirement,
         kind: str,
         parser: str = "none",
-        check: HeaderCheck | None = _no_body,
+        check: HeaderCheck | None = _accepts_json,
         *,
         is_renewable: bool = False,
         **options: Any,
     ) -> None:
-        """Add a route. A GET route also serves HEAD. `parser` names a query parser, and Route describes the rest."""
+        """Add a route. A GET route also serves HEAD.
+
+        `parser` names a query parser, `check` checks the media types, and Route describes the rest.
+        """
         parse_name = decode_key if path in KEY_PREFIXES else decode_name if path in NAME_PREFIXES else None
         if path in _SAMPLED_KINDS:
             options["access"] = Access(_SAMPLED_KINDS[path], is_write=method != "GET")
         if self._parsers[parser].has_level:
             options["find_key_use"] = _KEY_USES[parser]
+        check = partial(_check_headers, AcceptedHeaders(method, path), check)
         route = Route(
             requires, kind, self._parsers[parser], parse_name, operation_name(method, path), serve, check, **options
         )
@@ -160,7 +164,7 @@ def build_route_table(service: HttpService, streams: EventStreams) -> RouteTable
     _add_multi_key_routes(routes, streams)
     _add_history_routes(routes)
     _add_lock_routes(routes, service.metrics)
-    routes.add("GET", paths.OBSERVE, partial(streams.serve, LeaderStream), LOCK, "watch", "observer", reject_fence)
+    routes.add("GET", paths.OBSERVE, partial(streams.serve, LeaderStream), LOCK, "watch", "observer", None)
     _add_cluster_routes(routes)
     _add_admin_routes(routes)
     _add_node_routes(routes)
@@ -199,7 +203,7 @@ def _add_multi_key_routes(routes: _Routes, streams: EventStreams) -> None:
     add("GET", paths.USAGE, show_usage, READ_SOME, "page", "usage")
     add("GET", paths.REPLICAS, replicas.list_compared, READ_SOME, "page", "replicas")
     add("GET", f"{paths.REPLICAS}/values", replicas.show_values, READ_KEY, "page", "values")
-    add("GET", paths.WATCH, watch_handler(streams), READ_SOME, "watch", "watch", reject_fence)
+    add("GET", paths.WATCH, watch_handler(streams), READ_SOME, "watch", "watch", None)
     add("POST", paths.WATCH_COMPARE, post_compare, READ_SOME, "watch", "compare", _json_body)
     # Like a lease, a mirror must not fail because of a flood or a rate limit.
     add("POST", paths.WATCH_PROGRESS, post_progress, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_progress)
@@ -243,7 +247,7 @@ def _add_lock_routes(routes: _Routes, metrics: Metrics) -> None:
         method: str, path: str, operation: str, serve: Handler, requires: Requirement, parser: str, kind: str = "lock"
     ) -> None:
         serve = locks.with_metrics(metrics, operation, idempotent(serve, VOTE_BODY_BYTES_MAX))
-        check = _json_body if method == "POST" else _no_body  # parse_token() checks the headers of an optional body
+        check = _json_body if method == "POST" else _accepts_json  # parse_token() checks those of an optional body
         replay = replaying(partial(look_up_recorded, VOTE_BODY_BYTES_MAX))
         routes.add(method, path, serve, requires, kind, parser, check, replay=replay)
 
@@ -264,7 +268,7 @@ def _add_lock_routes(routes: _Routes, metrics: Metrics) -> None:
 
 def _add_cluster_routes(routes: _Routes) -> None:
     """Add the routes that show the state of the cluster, repair it or change its membership."""
-    add = partial(routes.add, kind=NODE, check=_accepts_json)
+    add = partial(routes.add, kind=NODE)
     # Clients learn the members from these two routes, and a client at its rate limit must be able to fail over.
     add("GET", paths.CLUSTER, status.overview, ANY_TOKEN, parser="cluster", is_rate_limited=False)
     add("GET", f"{paths.CLUSTER}/homes", status.preference_lists, ANY_TOKEN, is_rate_limited=False)

@@ -101,8 +101,6 @@ def write_condition(headers: Headers, level: Level) -> tuple[Condition, Precondi
     If the cluster cannot check the headers atomically, return the always-failing condition NEVER together with the
     parsed headers. The failed write reveals the key's current version, which the caller passes to retry_condition().
     """
-    if hdrs.CONTENT_RANGE in headers:
-        raise invalid_parameter(hdrs.CONTENT_RANGE, "partial writes are not supported, so nothing was written")
     preconditions = parse_preconditions(headers)
     if preconditions is None:
         return ALWAYS, None
@@ -169,18 +167,6 @@ def queue_ticket_from_headers(headers: Headers) -> int | None:
     if not _TICKET.fullmatch(text):
         raise invalid_parameter(KV_TURN, f"{text!a:.40} is not the `turn` value from an earlier 412 response")
     return int(text)
-
-
-def reject_fence(headers: Headers) -> None:
-    """Raise BadFence if a request has a KV-Fence header although its route cannot check a fencing token.
-
-    If the header were ignored, a client that has lost its lock would wrongly believe that its request is fenced.
-    """
-    if KV_FENCE in headers:
-        raise BadFence(
-            f"Unsupported header: {KV_FENCE} works only in requests for one key. In a batch, put the fencing token in "
-            "each operation. A listing cannot be fenced."
-        )
 
 
 def reject_conditions(headers: Headers) -> None:

@@ -33,7 +33,6 @@ from kvstore.server.http.access.cors import CorsPolicy
 from kvstore.server.http.access.guard import RequestGuard, to_origin_form
 from kvstore.server.http.admission.overload import NODE, VITAL, renews_key
 from kvstore.server.http.admission.rate_limits import RateLimiter
-from kvstore.server.http.parsing.conditions import reject_date_conditions
 from kvstore.server.http.parsing.malformed import parse_error_problem, recover_request_line
 from kvstore.server.http.parsing.parameters import ANY_DEFAULTS
 from kvstore.server.http.pipeline import event_source
@@ -52,8 +51,6 @@ from kvstore.server.tracing import request_trace
 
 OFFER_CHECK_MS = 200
 """How long the dispatcher trusts its finding that clients may use this node's time in their request ids."""
-_GUARD_PASSED = "guard passed"
-"""The key in a parse cache which says that RequestGuard has accepted these headers."""
 
 FinishHook = Callable[[RequestContext, Response | None], None]
 """Gets each request that has ended, before its response is sent. The response is None after a disconnect."""
@@ -147,9 +144,8 @@ class Dispatcher:
             self._guard.check(request)
             raise no_route_problem(request.method, by_method)
         context.operation = route.operation
-        if _GUARD_PASSED not in context.parse_cache:
+        if has_new_headers := route.check_headers not in context.parse_cache:
             self._guard.check(request)
-            context.parse_cache[_GUARD_PASSED] = True
         context.query = query
         if self._access is not None:
             self._access.check(context, route, name)
@@ -161,7 +157,7 @@ class Dispatcher:
         admission = self._overload.admit(route.kind, request.headers, self.in_flight, context.started_s, is_overdue)
         context.admission = admission
         context.route = route
-        if route.check_headers is not None and route.check_headers not in context.parse_cache:
+        if has_new_headers:
             route.check_headers(request.headers)
             context.parse_cache[route.check_headers] = True
         if route.parse_name is not None:
@@ -259,7 +255,6 @@ class Dispatcher:
             self._guard.check(request)
             return preflight
         route = self.admit(context, request)
-        reject_date_conditions(request.method, request.headers)  # A request with a date never takes the fast path.
         if request.content.is_eof():
             context.mark_received()
         return await route.serve(context)

@@ -27,8 +27,11 @@ class Route[Context](ProtectedRoute):
     """The name under which the route's requests are counted; see ../operation_names.py."""
     serve: Serve[Context]
     """The handler. It returns the response, or None if it will send the response through the RequestContext."""
-    check_headers: HeaderCheck | None = None
-    """Raises a KvstoreError if the request has headers that the route does not support. A success is cached."""
+    check_headers: HeaderCheck
+    """Raises a KvstoreError if the request has headers that the route does not support.
+
+    Each route has its own object, which is the key under which a parse cache notes that its headers have passed.
+    """
     serve_fast: Callable[[Context, bytes], None] | None = None
     """A synchronous handler for requests that arrive with their complete body. It saves the cost of creating an asyncio
     task.

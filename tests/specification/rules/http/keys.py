@@ -139,6 +139,16 @@ class KeyRequestRules(HttpClient):
             result = self.predict(lambda: self.model.transact([operation]))
             self.check_request(result if isinstance(result, Refused) else None, request)
 
+    @step(weight=2)
+    def request_with_an_unsupported_header(self) -> None:
+        """The audit then shows that nothing was written."""
+        document = {"operations": [{"op": "put", "key": self.key(), "value": "unsupported"}]}
+        request = json_request("POST", self.dice.one_of("/v1/batch", "/v1/txn"), document)
+        header = self.dice.one_of({"If-Match": "*"}, {"If-None-Match": "*"}, {"KV-Lock-Token": "0" * 48})
+        self.check_request(
+            Refused("BadRequest", *["NotAllowed"] * bool(self.caller.token)), request.with_headers(header)
+        )
+
     def _check_value(self, expected: dict[str, Any], response: Response, *, has_body: bool) -> None:
         headers = response.headers
         self.compare("the body of a read", expected["value"] if has_body else b"", response.body)

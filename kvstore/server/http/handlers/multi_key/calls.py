@@ -20,6 +20,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from kvstore.api.bodies import shared_calls
 from kvstore.api.bodies.shared_calls import Call, CallResponse
 from kvstore.api.headers.sickness import SICK
+from kvstore.api.paths import REGISTRATION
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.request_types import AnyRequest, FastRequest
 from kvstore.server.http.responses.problems import Problem
@@ -113,8 +114,8 @@ class _SharedRequest:
         self._running = len(calls)
         for index, call in enumerate(calls):
             headers = CIMultiDict(inherited | call.headers)
-            # Among the headers that a call may have, only the value of Content-Type affects a cached result.
-            parse_cache = parse_caches[call.headers.get("Content-Type"), *call.headers]
+            # Among the headers that a call may have, only the values of these two affect a cached result.
+            parse_cache = parse_caches[call.headers.get("Content-Type"), call.headers.get(REGISTRATION), *call.headers]
             request = FastRequest(call.method, call.target, CIMultiDictProxy(headers), parse_cache)
             context.dispatch_call(request, call.body, partial(self._on_response, index, call.method))
 

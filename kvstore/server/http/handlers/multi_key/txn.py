@@ -26,7 +26,7 @@ from kvstore.server.http.handlers.keys.operation_fields import PERMISSIONS, pars
 from kvstore.server.http.idempotency import atomic_writes
 from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay
-from kvstore.server.http.parsing.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, reject_conditions
+from kvstore.server.http.parsing.conditions import IF_ABSENT, IF_EXISTS, parse_if_match
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.parsing.parameters import parse_field
 from kvstore.server.http.parsing.policy_defaults import KeyUse
@@ -97,7 +97,6 @@ async def _parse_request(context: RequestContext, value_bytes_max: int) -> tuple
 
     The decoded JSON is not kept after this function returns, because it holds a second copy of all values.
     """
-    reject_conditions(context.request.headers)
     txn = decode_strictly(await context.read_body(BATCH_BODY_BYTES_MAX), TxnBody, is_fully_typed=True)
     validation.operations(len(txn.compare) + len(txn.operations))
     edits = []

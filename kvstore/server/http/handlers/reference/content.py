@@ -180,6 +180,7 @@ def _route_blocks(
             names_by_route.setdefault(first, []).append(row[0])
             rows.remove(row)
     common = [name for name in _common_parameters(operation) if name not in shared]
+    common += [f"`{name}`" for name in operation["x-headers"]]
     groups = [_series(common), *(f"{_series(names)} as in `{first}`" for first, names in names_by_route.items())]
     table, *details = _table(("Name", "Location", "Description"), rows)
     if rows:

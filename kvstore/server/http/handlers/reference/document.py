@@ -19,6 +19,7 @@ import msgspec
 from kvstore.api.operations import ATOMIC, CHANGES, NEVER, OperationSpec
 from kvstore.cluster.model.consistency import Level, quorum_size
 from kvstore.server.http.handlers.reference.body_schemas import request_body_schemas
+from kvstore.server.http.parsing.route_headers import headers_of
 from kvstore.server.http.responses.problems import CODES, OPENAPI_JSON
 from kvstore.server.metrics import VERSION
 
@@ -38,7 +39,20 @@ def build_document(value_bytes_max: int, n: int, partitions: int) -> JsonObject:
         template["paths"][path] = _atomic_path_item(spec, template["paths"][path]["post"])
     template["paths"] = {path: _path_item(item) for path, item in template["paths"].items()}
     document: JsonObject = _expand(template, parts)
+    _list_other_headers(document)
     return document
+
+
+def _list_other_headers(document: JsonObject) -> None:
+    """Give each operation the names of the headers that it accepts besides its parameters, as `x-headers`.
+
+    The document's own `x-headers` describes them.
+    """
+    for path, item in document["paths"].items():
+        for method in item.keys() - {"parameters"}:
+            accepted = headers_of("GET" if method == "head" else method.upper(), path.partition("{")[0])
+            described = {parameter["name"].lower() for parameter in item[method].get("parameters", ())}
+            item[method]["x-headers"] = [str(name) for name in accepted if name.lower() not in described]
 
 
 def _atomic_path_item(spec: OperationSpec[Any], texts: JsonObject) -> JsonObject:
@@ -55,7 +69,7 @@ def _atomic_path_item(spec: OperationSpec[Any], texts: JsonObject) -> JsonObject
         return {"name": name, "in": "query", "required": is_required, "schema": schema, "description": description}
 
     levels = ("change level", "change id", "retry after", "retry at") if spec in CHANGES else ("strong",)
-    conditions = ("write if match", "write if none match", "write fence")
+    conditions = ("write if match", "write if none match", "write if unmodified", "write fence", "write turn")
     common = ({"use": name} for name in (*conditions, *levels, "w", "timeout", "idempotency key", "idempotency"))
     post = {"operationId": spec.name, "tags": ["Atomic operations and transactions"], "summary": texts["summary"]}
     post["description"] = texts["description"]

@@ -248,7 +248,7 @@ async def test_acquire_uses_the_default_ttl_wait_and_timeout(node: HttpNode) -> 
 
 @pytest.mark.parametrize("method", ["GET", "POST", "PUT", "DELETE"])
 async def test_invalid_query_parameter_is_rejected(node: HttpNode, method: str) -> None:
-    options: dict[str, Any] = {"json": {}} if method in ("POST", "PUT") else {"headers": {"KV-Lock-Token": "t"}}
+    options: dict[str, Any] = {"json": {}} if method in ("POST", "PUT") else {}
     for query in ("timeout=61s", "timeout=0s", "timeout=1s&timeout=1s", "wait=1s", "ttl=1s", "consistency=strong",
                   "w=2", "token=t"):  # fmt: skip
         response = await node.request(method, f"/v1/locks/l?{query}", **options)
