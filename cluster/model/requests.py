@@ -133,6 +133,8 @@ class ReadRequest(msgspec.Struct, frozen=True, gc=False):
     """True if a weak read returns the old value of a locked key, without asking whether the transaction committed."""
     max_staleness_s: float | None = None
     """Lets a strong read without a fencing token return the result of one that began at most this long ago."""
+    in_session: bool = False
+    """True if the client may have seen that the key is absent, even if `at_least` has no version for that."""
 
 
 class ListRequest(msgspec.Struct, frozen=True, gc=False):

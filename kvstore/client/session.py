@@ -17,7 +17,7 @@ class AsyncSession(AsyncKeys, AsyncBatches, AsyncListings):
 
     A read through the session never returns an older version of a key than the session has already written or read.
     After a weak `incr()` or `append()`, every read or write of the key comes after that change.
-    Listings and counts show the session's writes, but do not add the keys that they find to the session.
+    Listings and counts show the session's writes, and update the keys that it has used, but add no others.
     Create a session with the client's `session()` method. It works until the client is closed.
     """
 

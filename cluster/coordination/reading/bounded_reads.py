@@ -55,6 +55,8 @@ class _StrongRead:
 
     began_s: float
     outcome: asyncio.Future[ReadOutcome]
+    ended_barriers: int
+    """The value of Barriers.ended when the read began. No tombstone is purged until that number rises."""
     found: ReadOk | None = None
     expires_s: float = inf
     """When the value's TTL runs out, even if the wall clock is set back in the meantime."""
@@ -81,6 +83,7 @@ class BoundedReads:
         self._context = services.context
         self._clock = services.context.clock
         self._reader = reader
+        self._barriers = services.replica.barriers
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
         """The least recently read key is first."""
         self._refreshing_bytes = 0
@@ -160,7 +163,21 @@ class BoundedReads:
             return None
         if self._clock.boot_time_s() >= read.expires_s or needs_read_back(self._context, found.record):
             return None
+        if request.in_session and self._may_be_purged(request.key, found, read.ended_barriers):
+            return None
         return replace(found, age_s=age_s) if _has_version(found, request.at_least) else None
+
+    def _may_be_purged(self, key: bytes, found: ReadOk, ended_barriers: int) -> bool:
+        """Return True if the value may have been deleted since it was read, and its tombstone purged.
+
+        A session that has then found the key absent has no version that would exclude the value. A purge needs the
+        tombstone on every replica, so a replica that still has the value rules it out.
+        """
+        if ended_barriers == self._barriers.ended or found.record is None or found.record.value is None:
+            return False
+        services = self._services
+        state = services.replica.peek(key) if services.node_id in services.topology().replicas_of(key) else None
+        return state is None or state.record is None or state.record.version != found.record.version
 
     def _refresh(self, request: ReadRequest, size: int) -> None:
         def on_done(_: object) -> None:
@@ -172,7 +189,7 @@ class BoundedReads:
 
     def _begin_strong_read(self, request: ReadRequest) -> _StrongRead:
         key = request.key
-        read = _StrongRead(self._clock.boot_time_s(), asyncio.get_running_loop().create_future())
+        read = _StrongRead(self._clock.boot_time_s(), asyncio.get_running_loop().create_future(), self._barriers.ended)
         began_ms = self._context.ballots.cluster_time_ms()
         if (entry := self._entries.get(key)) is None:
             entry = self._entries[key] = _Entry(read)

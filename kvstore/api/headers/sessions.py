@@ -95,6 +95,9 @@ class SessionVersions:
         """Return the newest version that the session has seen of a key, or NONE."""
         return self._by_digest.get(_key_digest(key), NONE)
 
+    def tracks(self, key: bytes) -> bool:
+        return _key_digest(key) in self._by_digest
+
     def unnamed(self, version_max: int) -> tuple[list[int], list[int]]:
         """Return the versions of the keys without a name, and the provisional versions of their waiting changes.
 

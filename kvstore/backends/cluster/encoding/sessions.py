@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
@@ -27,11 +28,11 @@ _ENCRYPTION_KEY = re.compile("[0-9a-f]{64}")
 def with_session(session: SessionVersions, request: Request, keys: Sequence[str]) -> Request:
     """Return the request with the minimum key versions that a read-your-writes session requires.
 
-    A plain get, put or delete carries only the minimum version of its own key. The whole session state is sent in four
-    cases. For an atomic operation or a transaction, the node adds the new versions to the session. If the session is
-    too full to track the key, the node upgrades the request to strong consistency. If a weak change of the key may
-    still be waiting, the node orders the request after it. And until the session has the encryption key of its names,
-    the request asks for that key.
+    A plain get, put or delete carries only the minimum version of its own key. The whole session state is sent in five
+    cases. For an atomic operation or a transaction, the node adds the new versions to the session. For a condition or a
+    fencing token, it adds the version that makes the request fail. If the session is too full to track the key, the
+    node upgrades the request to strong consistency. If a weak change of the key may still be waiting, the node orders
+    the request after it. And until the session has the encryption key of its names, the request asks for that key.
     """
     versions = [session.reserve(key.encode()) for key in keys]
     if request.change_id is not None:
@@ -40,12 +41,18 @@ def with_session(session: SessionVersions, request: Request, keys: Sequence[str]
         return with_state(session, request)
     at_least = max(version_text(versions[0]), request.query.get("at-least", ""))
     request = replace(request, query={**request.query, "at-least": at_least})
-    return request if session.encryption_key else with_state(session, request)
+    may_conflict = "If-Match" in request.headers or "KV-Fence" in request.headers
+    return request if session.encryption_key and not may_conflict else with_state(session, request)
 
 
 def with_state(session: SessionVersions, request: Request) -> Request:
     headers = {**request.headers, HEADER: str(session), KEY_HEADER: "?"}
-    return replace(request, headers=headers, on_error_response=partial(_take_encryption_key, session))
+    return replace(request, headers=headers, on_error_response=partial(_merge_error_response, session))
+
+
+def _merge_error_response(session: SessionVersions, response: NodeResponse) -> None:
+    with suppress(KeyError, ValueError):  # The error may come from a proxy.
+        _merge_response(session, response)
 
 
 def _take_encryption_key(session: SessionVersions, response: NodeResponse) -> None:
@@ -100,6 +107,6 @@ def note_response(session: SessionVersions, keys: Sequence[str], response: NodeR
 
 
 def note_error(session: SessionVersions, keys: Sequence[str], error: KvstoreError) -> None:
-    """Update a read-your-writes session with the key version in a failed-condition or not-found error."""
+    """Record the version in a failed-condition or not-found error, which a request with only `at-least` can get."""
     if (isinstance(error, ConditionFailed) or error.code == "not-found") and (version := error.fields.get("version")):
         session.record(error.fields.get("key", keys[0]).encode(), parse_version(version))

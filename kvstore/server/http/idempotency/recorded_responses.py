@@ -179,7 +179,7 @@ class _IdempotentRun:
                 response = await self._replicate(context, first)
         is_batch = context.request.raw_path.startswith(BATCH)
         if is_batch and entry.status == 200:
-            sessions.record_replayed_batch(context, response.body)
+            await sessions.record_replayed_batch(context, response.body)
         return await erased_values.filter_batch(context, response) if is_batch else response
 
     async def claim(self) -> Response | None:

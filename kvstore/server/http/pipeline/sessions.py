@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Iterable
+from functools import partial
 from time import monotonic
+from typing import Any
 
 import msgspec
 from aiohttp import hdrs
@@ -18,18 +20,27 @@ from kvstore.api.headers.sessions import HEADER, SessionVersions
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.link.handshake import normalize_secret
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ReadOk
+from kvstore.cluster.model.operations import InvalidValue
+from kvstore.cluster.model.requests import Conflict, ReadOk, ReadRequest, ReplicasUnavailable
+from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.server.http.access.authorization import secret_from_authorization
 from kvstore.server.http.parsing.parameters import parse_field
 from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.responses.failures import failure_problem
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.member.cluster_operations import OnOutcome
 from kvstore.storage.ballot import parse_version
 
 READS_AT_ONCE = 32
 """The limit on one request's concurrent reads of its session's keys, each of which fetches a value."""
 DELIVERY_SHARE = 0.7
 """The fraction of its timeout that a request waits for a weak change of its session. It needs the rest for itself."""
+TOMBSTONE_READ_S_MIN = 0.5
+"""The read after a failed condition gets this long even if the write has used up the request's timeout."""
+_STATUSES_WITH_STATE = (200, 404, 409, 412)
+"""A result with one of these statuses shows a version of its key, or that the key is absent."""
 
 
 class _RecordedResult(msgspec.Struct):
@@ -123,13 +134,70 @@ def record_read(session: SessionVersions, key: bytes, found: ReadOk) -> None:
         session.record(key, found.record.version)
 
 
-def record_replayed_batch(context: RequestContext, body: bytes) -> None:
-    """Add the writes in the recorded response of a batch to the session of its retry."""
-    if (session := attach(context)) is not None:
-        for result in msgspec.json.decode(body, type=_RecordedBatch).results:
-            if result.version and result.status == 200 and result.content_type is None:
-                record = session.record_change if result.estimate else session.record
-                record(result.key.encode(), parse_version(result.version))
+def record_conflict(
+    service: HttpService, session: SessionVersions, key: bytes, deadline_s: float, on_outcome: OnOutcome, outcome: Any
+) -> None:
+    """Pass on the outcome of a strong request, once the session has the state of the key that made it fail.
+
+    A failure has no version if the key is absent, so a read then finds the tombstone. If that read fails, the outcome
+    becomes ReplicasUnavailable, because the session must not see what it cannot record.
+    """
+    majority = service.view.topology.majority
+
+    def on_read(found: object) -> None:
+        if isinstance(found, ReadOk):
+            record_read(session, key, found)
+        on_outcome(outcome if isinstance(found, ReadOk) else ReplicasUnavailable(majority, 0, ()))
+
+    if isinstance(outcome, Conflict | InvalidValue):
+        if outcome.version is None:
+            timeout_s = max(deadline_s - monotonic(), TOMBSTONE_READ_S_MIN)
+            service.cluster.begin_read(ReadRequest(key, Level.STRONG, majority, timeout_s), on_read)
+            return
+        session.record(key, outcome.version)
+    on_outcome(outcome)
+
+
+def recording_conflict(context: RequestContext, key: bytes, on_outcome: OnOutcome) -> OnOutcome:
+    """Return a callback that applies record_conflict() to an outcome if the request has a session."""
+    if context.session is None:
+        return on_outcome
+    deadline_s = context.started_s + context.params.timeout_s
+    return partial(record_conflict, context.service, context.session, key, deadline_s, on_outcome)
+
+
+async def require_recorded(context: RequestContext, key: bytes, reason: Conflict | InvalidValue) -> None:
+    """Wait until record_conflict() has added a failure to the request's session, if it has one. Raises Problem."""
+    if context.session is not None:
+        outcome: Any = await await_callback(lambda on_outcome: recording_conflict(context, key, on_outcome)(reason))
+        if outcome is not reason:
+            raise failure_problem(outcome, "written")
+
+
+async def record_replayed_batch(context: RequestContext, body: bytes) -> None:
+    """Add what the recorded response of a batch shows to the session of its retry. Raises Problem.
+
+    A get or a failed condition may have no version, or that of an estimate, so its key is read again.
+    """
+    if (session := attach(context)) is None:
+        return
+    shown = set[bytes]()
+    for result in msgspec.json.decode(body, type=_RecordedBatch).results:
+        key = result.key.encode()
+        if result.version and result.status == 200 and result.content_type is None:
+            (session.record_change if result.estimate else session.record)(key, parse_version(result.version))
+        elif result.status in _STATUSES_WITH_STATE and session.reserve(key) is not None:
+            shown.add(key)
+
+    async def read(key: bytes) -> None:
+        found = await context.service.read_strongly(key, context.params.timeout_s)
+        if not isinstance(found, ReadOk):
+            detail = "Timeout: the batch has run, but its keys could not be read for the session. Retry it unchanged."
+            raise Problem("timeout", detail, outcome="unknown")
+        record_read(session, key, found)
+
+    if shown:
+        await for_each_concurrently(shown, read, min(len(shown), READS_AT_ONCE))
 
 
 def estimate_header(key: bytes, change_version: int) -> str:

@@ -260,6 +260,7 @@ async def results_of(
     context.idempotency.has_record = True
     if isinstance(outcome := completed.result, OperationFailed):
         reason, verb = outcome.reason, outcome_verb(edit for _, edit in edits)
+        await sessions.require_recorded(context, edits[outcome.index][0], reason)
         problem = operation_problem(context.service, *edits[outcome.index], reason, verb)
         problem.receipt_header = _receipt(context, completed.replicas)
         problem.headers = REPLAYED * completed.is_replay

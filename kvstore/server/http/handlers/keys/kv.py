@@ -123,8 +123,11 @@ def begin_get(context: RequestContext, body: bytes) -> None:
     if params.max_staleness_s is not None:
         reject_with_bound(fence=fence)
         require_upgraded_members(context.service.view, BOUND_FEATURE)
-        read = replace(read, max_staleness_s=params.max_staleness_s)
-    respond = partial(context.build_and_send, _read_response, context, read, condition)
+        in_session = context.session is not None or _is_python_session(context)
+        read = replace(read, max_staleness_s=params.max_staleness_s, in_session=in_session)
+    respond: OnOutcome = partial(context.build_and_send, _read_response, context, read, condition)
+    if fence is not None:
+        respond = sessions.recording_conflict(context, read.key, respond)
     if context.service.budget.try_reserve(context, context.name):
         context.service.cluster.begin_read(read, respond)
     else:
@@ -248,7 +251,9 @@ def _begin_write(context: RequestContext, write: WriteRequest, headers: _WriteHe
     With preconditions, the first attempt only finds out the current version. If that version satisfies the
     preconditions, a second attempt writes on the condition that the key still has it.
     """
-    respond = partial(context.build_and_send, _write_response, context, write)
+    respond: OnOutcome = partial(context.build_and_send, _write_response, context, write)
+    if context.session is not None:
+        respond = sessions.recording_conflict(context, write.key, respond)
     if (preconditions := headers.preconditions) is None:
         context.service.cluster.begin_write(write, respond, headers.author)
         return
@@ -331,9 +336,14 @@ def _read_response(
         f"{_version_headers(view, record)}Content-Type: {record.content_type}\r\n{sandbox}{NOSNIFF}"
         f"{VALUE_LENGTH}: {len(record.value)}\r\nKV-Receipt: {receipt}\r\n"
     )
-    if found.is_estimate and context.session is None and "at-least=" in context.query:
+    if found.is_estimate and context.session is None and _is_python_session(context):
         headers += sessions.estimate_header(read.key, found.change_version)
     return Response(200, headers, record.value)
+
+
+def _is_python_session(context: RequestContext) -> bool:
+    """Return True if a get may belong to a session of the Python client, which sends only `at-least`."""
+    return "at-least=" in context.query
 
 
 def _may_drop_key(context: RequestContext, write: WriteRequest) -> bool:

@@ -1,7 +1,8 @@
 """Makes a page of a listing or a count show the writes of its session.
 
 Each key that the session names gets a read of its own, with the session's version as its minimum. A key whose name did
-not fit into the session could lie in any range, so the page then reads all replicas. A page adds no keys to it.
+not fit into the session could lie in any range, so the page then reads all replicas. A page adds no keys to the
+session, but brings those that it has up to date.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from kvstore.api.headers.sessions import HEADER, NEW, SessionVersions
 from kvstore.cluster.coordination.reading.page_builder import range_of
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
+    ListOk,
     ListOutcome,
     ListRequest,
     ReadOk,
@@ -66,14 +68,27 @@ async def page_in_session(
     await sessions.follow_changes(context, keys, "read", uses_outbox=request.level is not Level.STRONG)
     versions = tuple((key, version) for key in keys if (version := session.version_of(key)))
     if request.level is Level.STRONG:
-        await _wait_until_committed(context, versions, left_s)
+        await _read_keys(context, versions, left_s)  # Every later strong page or snapshot then has these versions.
         versions = ()
     outcome = await read_page(replace(request, at_least=versions, timeout_s=left_s()))
     if isinstance(outcome, VersionMissing):
         raise Problem("version-lost", VERSION_LOST, outcome="none")
     if needs_all and isinstance(outcome, ReplicasUnavailable):
         raise key_problem(service.view, request, replace(outcome, reason=NEEDS_ALL), "read")
+    if isinstance(outcome, ListOk):
+        covered = listed if outcome.next_after is None else listed.through(outcome.next_after)
+        await _read_keys(context, _maybe_changed(session, [key for key in keys if key in covered], outcome), left_s)
     return outcome
+
+
+def _maybe_changed(session: SessionVersions, named: Sequence[bytes], page: ListOk) -> list[tuple[bytes, int]]:
+    """Return the session's keys of which a page may show a newer state, each with the version to read it at.
+
+    The page itself cannot be recorded, because it has no tombstones, and a row may have the version of an estimate.
+    """
+    shown = {row.key: row.version for row in page.entries if row.version and session.tracks(row.key)}
+    changed = [(key, version) for key, version in shown.items() if version > session.version_of(key)]
+    return changed + [(key, session.version_of(key)) for key in named if key not in shown]
 
 
 async def _has_unnamed_keys(context: RequestContext, session: SessionVersions) -> bool:
@@ -90,17 +105,19 @@ async def _has_unnamed_keys(context: RequestContext, session: SessionVersions) -
     return any(session.unnamed(version_max))
 
 
-async def _wait_until_committed(
+async def _read_keys(
     context: RequestContext, versions: Sequence[tuple[bytes, int]], left_s: Callable[[], float]
 ) -> None:
-    """Wait until strong reads return these versions, so that every later strong page or snapshot does too."""
-    service, needed = context.service, context.params.reads_needed
+    """Read keys at the request's level, each at its version or a newer one, and record them in the session."""
+    service, level, needed = context.service, context.params.level, context.params.reads_needed
+    assert context.session is not None
     for start in range(0, len(versions), sessions.READS_AT_ONCE):
         chunk = versions[start : start + sessions.READS_AT_ONCE]
-        reads = [ReadRequest(key, Level.STRONG, needed, left_s(), at_least=version) for key, version in chunk]
+        reads = [ReadRequest(key, level, needed, left_s(), at_least=version) for key, version in chunk]
         outcomes = await asyncio.gather(*(await_outcome(service.cluster.begin_read, read) for read in reads))
         for read, outcome in zip(reads, outcomes, strict=True):
             if isinstance(outcome, VersionMissing):
                 raise Problem("version-lost", VERSION_LOST, outcome="none")
             if not isinstance(outcome, ReadOk):
                 raise key_problem(service.view, read, outcome)
+            sessions.record_read(context.session, read.key, outcome)

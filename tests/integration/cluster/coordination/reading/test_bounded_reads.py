@@ -11,7 +11,8 @@ from kvstore.cluster.coordination.reading import bounded_reads
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReadRequest, ReplicasUnavailable, TimedOut
 from kvstore.cluster.protocol.messages.replication import ReadRecord
-from tests.support.in_process_cluster import DEFAULT_RULE, Cluster, form_cluster
+from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S
+from tests.support.in_process_cluster import DEFAULT_RULE, Cluster, form_cluster, until
 
 pytestmark = pytest.mark.usefixtures("slow_background_checks")
 
@@ -27,8 +28,8 @@ async def cluster() -> Cluster:
     return cluster
 
 
-async def read(cluster: Cluster, bound_s: float, key: bytes = KEY, *, timeout_s: float = 5.0, at_least: int = 0):
-    request = ReadRequest(key, Level.STRONG, 2, timeout_s, at_least=at_least, max_staleness_s=bound_s)
+async def read(cluster: Cluster, bound_s: float, key: bytes = KEY, *, timeout_s: float = 5.0, **options):
+    request = ReadRequest(key, Level.STRONG, 2, timeout_s, max_staleness_s=bound_s, **options)
     return await cluster.nodes[0].router.read(request)
 
 
@@ -120,6 +121,30 @@ async def test_minimum_version_overrides_the_cached_result(cluster):
     await value(cluster, 60)
     written = await cluster.put(1, KEY, b"new")
     assert await value(cluster, 60, at_least=written.version) == b"new"
+
+
+async def delete_and_purge(cluster: Cluster, key: bytes) -> None:
+    await cluster.put(1, key, None)
+    await asyncio.sleep(PURGE_AFTER_S)
+    await until(lambda: all(key not in node.engine.directory.states for node in cluster.nodes))
+
+
+@pytest.mark.parametrize("is_replica", [True, False])
+async def test_session_does_not_get_a_value_whose_tombstone_was_purged(is_replica):
+    cluster = await form_cluster(4)
+    key = cluster.key_with_primary(0) if is_replica else cluster.key_without_replica_on(0)
+    await cluster.put(1, key, b"old")
+    await value(cluster, 3600, key)
+    await delete_and_purge(cluster, key)
+    assert await value(cluster, 3600, key) == b"old"
+    assert await value(cluster, 3600, key, in_session=True) is None
+
+
+async def test_cut_off_replica_serves_a_session_after_the_purge_of_another_key(cluster):
+    await value(cluster, 3600)
+    await delete_and_purge(cluster, b"other")
+    cluster.network.cut_off(0)
+    assert await value(cluster, 3600, in_session=True) == b"old"
 
 
 async def test_refreshes_keep_reads_local_and_end_with_them(cluster):
