@@ -73,6 +73,29 @@ class StalenessRules(WriteRules):
         self.settle(SHORT_TTL_S)
         self._read_current(key, LONG_BOUND_S)
 
+    @step(weight=6, has_caller=False)
+    def read_within_the_bound_in_a_session(self) -> None:
+        """A session that has learned of a change in any way does not get the earlier value from memory."""
+        key, session = self.key(), self.succeed(self.client.session)
+        old = self.run_alone(Operation("put", key, b"1"))
+        self.settle()
+        self._read(session, key, SHORTEST_BOUND_S)
+        new = self.run_alone(self.dice.one_of(Operation("put", key, b"2"), Operation("delete", key)))
+        if isinstance(old, Exception) or isinstance(new, Exception):
+            return
+        stale_put = kvstore.Put(key, b"3", if_match=old.version)
+        match self.dice.one_of("put", "txn", "batch", "list"):
+            case "put":
+                self.compare("put", Refused("VersionMismatch"), self.call(session.put, key, b"3", if_match=old.version))
+            case "txn":
+                self.compare("txn", Refused("VersionMismatch"), self.call(session.txn, [stale_put]))
+            case "batch":
+                self.compare("batch", Refused("VersionMismatch"), self.succeed(session.batch, [stale_put])[0])
+            case _:
+                self.succeed(self.dice.one_of(session.list, session.count), key)
+        expected = self.predict(lambda: self.model.transact([Operation("get", key)])[0])
+        self.compare("a bounded read in a session", expected, self._read(session, key, LONG_BOUND_S))
+
     @step(has_caller=False)
     def contradict_the_bound(self) -> None:
         key, refused = self.key(), Refused("BadRequest")

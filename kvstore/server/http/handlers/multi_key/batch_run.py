@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from operator import attrgetter
+from time import monotonic
 from typing import Any
 
 import structlog
@@ -329,6 +330,8 @@ class BatchRun:
                     "Overloaded: the batch timed out before this operation started. Nothing was done. Send it again."
                 )
                 self._on_outcome(item, expired)
+            elif session is not None and type(request) is WriteRequest and request.condition.kind:
+                self._start_single(item, left_s)  # It records a conflict in the session.
             elif is_strong and type(request) is WriteRequest and request.fence is None:
                 strong_writes.append(item)
             else:
@@ -338,10 +341,11 @@ class BatchRun:
 
     def _after_session(self, session: SessionVersions, request: KeyRequest) -> KeyRequest:
         """Make a get, put or delete come after the version of its key that the session has seen."""
-        if isinstance(request, BatchChange) or not (version := session.version_of(request.key)):
-            return request
+        version = session.version_of(request.key)
         if isinstance(request, ReadRequest):
-            return replace(request, at_least=version)
+            return replace(request, at_least=version, in_session=True)
+        if isinstance(request, BatchChange) or not version:
+            return request
         return replace(request, above=self._cluster.write_above(version))
 
     def _start_strong_writes(self, group: list[IndexedRequest], left_s: float) -> None:
@@ -360,8 +364,11 @@ class BatchRun:
 
     def _start_single(self, item: IndexedRequest, left_s: float) -> None:
         _, request = item
-        on_outcome = partial(self._on_outcome, item)
+        on_outcome: Callable[[Any], None] = partial(self._on_outcome, item)
         is_strong = self._params.level is Level.STRONG
+        if is_strong and (session := self._session) is not None:
+            deadline_s = monotonic() + left_s
+            on_outcome = partial(sessions.record_conflict, self._service, session, request.key, deadline_s, on_outcome)
         overload = self._service.overload
         admission = overload.reads if isinstance(request, ReadRequest) else overload.writes
         if is_strong and not overload.can_meet_deadline(admission, left_s):
