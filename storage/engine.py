@@ -181,12 +181,16 @@ class DatabasePreview(msgspec.Struct, frozen=True):
     """What a node can read from its database before it decides to use it."""
 
     incarnation: str
+    commit_sequence: int
     metadata: Mapping[str, bytes]
+    """The node's metadata, with what this start has found out about lost commits (log_finding.py)."""
     is_empty: bool
     """True if the database holds no record and no hint."""
 
 
 DatabaseCheck = Callable[[DatabasePreview], Awaitable[None]]
+IsOnlyCopy = Callable[[Mapping[str, bytes]], bool]
+"""Tells from a node's metadata whether no other node has replicas of its keys."""
 
 
 class StorageError(Exception):

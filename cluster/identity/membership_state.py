@@ -6,6 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Callable
 
+from kvstore.cluster.identity.accepted_loss import accept_loss, has_loss_to_accept, require_acceptance
 from kvstore.cluster.identity.joining import Joiner
 from kvstore.cluster.identity.settings import IdentitySettings
 from kvstore.cluster.identity.stored_identity import load_topology, plan_start, separate_directory_error
@@ -24,7 +25,7 @@ from kvstore.storage.group_commit import GroupCommit
 async def check_database(
     settings: IdentitySettings, tls: TlsProvider | None, directory_identity: Callable[[], str], preview: DatabasePreview
 ) -> None:
-    """Raise DataDirectoryUnusable if the database does not match the settings, before it is opened for writing.
+    """Raise DataDirectoryUnusable before the database is opened for writing, if the node must not start on it.
 
     `directory_identity` returns the birth time of the database file, which may not exist before this call.
     """
@@ -33,14 +34,17 @@ async def check_database(
     def joiner(known: Topology) -> Joiner:
         return Joiner(settings, lambda: _identity_of(settings, known, process), tls)
 
+    directory = DirectoryState(preview.metadata)
     plan = await plan_start(
         settings,
-        DirectoryState(preview.metadata),
+        directory,
         directory_identity(),
         lambda known, peers: joiner(known).fetch_from_peers(peers),
     )
     if plan.must_reset and not preview.is_empty:
         raise separate_directory_error(settings)
+    if plan.copy_of is None and has_loss_to_accept(settings, directory, plan.topology):
+        require_acceptance(settings, preview)
     if (known := plan.topology) is not None and settings.join and len(known.members) == 1 and not known.is_changed:
         # The node forms a cluster by itself. It would keep running alone, while the operator waited for it to join.
         result = await joiner(known).fetch_from_seeds()
@@ -112,6 +116,9 @@ class MembershipState:
         if admitted_to is not None:
             await engine.write(DirectoryState(engine.metadata).admit(settings.name, settings.cluster_name, admitted_to))
         known = admitted_to or await load_topology(settings, engine, directory_identity, now_ms, self._fetch_topology)
+        if settings.accept_loss and has_loss_to_accept(settings, directory := DirectoryState(engine.metadata), known):
+            known = accept_loss(known or self._initial_topology()[0])  # check_database has compared the ids.
+            await engine.write(directory.assign(settings.name, settings.cluster_name, known, known.members[0].node_id))
         self.is_joining = known is None and bool(settings.join)
         self.is_founding = known is None and not settings.join
         topology, unknown_zones = self._initial_topology() if known is None else (known, set())

@@ -22,8 +22,14 @@ class IdentitySettings:
     partitions: int
     zone: str
     new_cluster: bool
+    accept_loss: str
     advertised_peer: HostPort
     advertised_http: HostPort
     cluster_secrets: tuple[bytes, ...] = field(repr=False)
     ask_over_http: Callable[[HostPort], Awaitable[list[HostPort]]] | None = None
     """Returns the peer addresses that the HTTP API at an address lists. If it is None, --join needs peer addresses."""
+
+    @property
+    def founds_alone(self) -> bool:
+        """True if the node, given an empty data directory, founds a cluster without asking any other node."""
+        return len(self.members) == 1 and not self.join

@@ -14,7 +14,8 @@ all are. A restart begins an unfinished recovery from the start, but most record
 
 If too many replicas have lost state, an operator must force the recovery. No consensus round is possible then, so each
 replica takes the newest record of each key that any of the others still has. A member that has not passed its startup
-check takes part as if it had lost state, because the members that could have verified it are being given up.
+check takes part as if it had lost state, because the members that could have verified it are being given up. A
+partition without another replica waits for such a forced recovery too, and then keeps what is left of it.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class RecoveryProgress:
     partitions: int = 0
     partitions_done: int = 0
     partitions_lost: int = 0
-    """The number of partitions that cannot be recovered because they have no other replica. Their lost data is gone."""
+    """The number of partitions without another replica, whose loss the operator has accepted."""
     keys_fetched: int = 0
     """The number of keys that were copied because the other replicas agreed on them."""
     keys_settled: int = 0
@@ -225,6 +226,11 @@ class PartitionRecovery:
                 await self._recover_from(partition, list(watermarks), watermark, ballot)
             if watermark != NONE:
                 self._commits.set_metadata(*services.watermarks.raise_watermark(partition, watermark))
+        elif not services.topology().is_merging:
+            raise _RecoveryBlocked(
+                "Data lost: no other replica has this node's keys. Restore a backup into empty data directories, or "
+                "continue with the data that is left by running `kvstore cluster recover --accept-data-loss`"
+            )
         else:
             self.progress.partitions_lost += 1
             ballot = await self._rounds.safe_ballot()

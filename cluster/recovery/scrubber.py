@@ -34,8 +34,7 @@ COMPARISON_COST = 0.4
 STARTUP_SWEEP_BYTES_MAX = 8 << 20
 """A database up to this size is checked at full speed before the node serves, which takes up to two seconds.
 
-That also protects a node without other replicas, whose requests check nothing, and it repairs damage before a request
-meets it.
+That repairs damage before a request meets it.
 """
 BLOCKED_POLL_S = 0.05
 log = structlog.get_logger()
@@ -72,8 +71,6 @@ class Scrubber:
 
     async def start(self) -> None:
         """Start the sweeps. If the database is small, wait for the first, unless that has to wait for disk space."""
-        if self._services.topology().n == 1:  # A check would delay requests, and has no better copy to offer.
-            self._trust.trust_all()
         is_small = self._engine.disk_usage().database_bytes <= STARTUP_SWEEP_BYTES_MAX
         self._is_starting = is_small
         first = self._services.tasks.spawn(self._try_sweep(), "scrub for the first time")

@@ -192,7 +192,8 @@ class StartupCheck:
             return self.integrity
         # No peer knows of this node's very last commits, so only a recovery removes a doubt about its log. If the peers
         # that it needs cannot serve one, as after a power cut of all nodes, they would wait for each other forever.
-        if self.log_doubt and self._sources and self._covers_all_writes(self._sources):
+        # With one replica, a recovery could only wait for the operator, whom a power cut must not need.
+        if self.log_doubt and self._topology().n > 1 and self._sources and self._covers_all_writes(self._sources):
             self.mark_lost(self.log_doubt)
         elif not self.log_doubt or self._covers_all_writes(self._replied | self._recovering):
             self.integrity = StateIntegrity.INTACT

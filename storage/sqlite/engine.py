@@ -26,6 +26,7 @@ from kvstore.storage.engine import (
     DataDirectoryUnusable,
     DeadRow,
     HintPage,
+    IsOnlyCopy,
     LeafComparison,
     Pause,
     RecordVersion,
@@ -86,13 +87,13 @@ class SqliteEngine:
         *,
         page_cache_bytes_max: int = PAGE_CACHE_BYTES_MAX,
         on_failure: Callable[[BaseException], None] = lambda failure: None,
-        is_only_copy: bool = False,
+        is_only_copy: IsOnlyCopy = lambda metadata: False,
     ) -> None:
         """Create the engine without touching the disk.
 
         The engine also starts commits of its own, to copy journalled writes to their table rows. `on_failure` is called
         if such a commit fails. A failure of `write` is raised to its caller instead. After either failure, nothing more
-        is written. With `is_only_copy`, a write-ahead log that has lost commits is copied before it is emptied.
+        is written. If `is_only_copy`, a write-ahead log that has lost commits is copied before it is emptied.
         """
         self._on_failure = on_failure
         self._directory = DataDirectory(directory)

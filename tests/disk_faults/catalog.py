@@ -90,7 +90,9 @@ def _stopped_nodes(store: str, ending: str) -> Iterator[Case]:
         if ending == "updated" and damage.kind != "stale":
             continue
         if size == 1:
-            yield Case(str(damage), snapshot, node_cases.start_single_node_with_damage, (damage,))
+            yield Case(str(damage), snapshot, node_cases.start_single_node_with_damage, (damage, True))
+            if damage.file == DATABASE_NAME:
+                yield Case(f"{damage}-large", snapshot, node_cases.start_single_node_with_damage, (damage, False))
             continue
         if not lags or damage.file == DATABASE_NAME:
             yield Case(str(damage), snapshot, node_cases.start_cluster_with_damage, (lags, damage, True))

@@ -82,16 +82,20 @@ async def start_cluster_with_damage(world: World, lags: bool, damage: Damage, sc
     return Outcome.PASSED
 
 
-async def start_single_node_with_damage(world: World, damage: Damage) -> Outcome:
-    """Check that a node without peers reports a loss, which it cannot repair, and does not add to it."""
+async def start_single_node_with_damage(world: World, damage: Damage, scrubs_first: bool) -> Outcome:
+    """Check that a node without peers returns no wrong result, reports a loss, and does not add to it."""
     world.disks[VICTIM].restore(damaged := damage.applied_to(world.start), is_synced=True)
     nodes = Nodes(world)
+    if not scrubs_first:
+        nodes.may_scrub.clear()
     await nodes.start(VICTIM)
+    if not scrubs_first:
+        await nodes.read_all()
     await nodes.scrub()
     has_served = await nodes.read_all()
     await nodes.stop(VICTIM)
-    rules.no_wrong_result(wrong for wrong in nodes.wrong_results if not wrong.is_stale)
-    if nodes.wrong_results or not has_served:
+    rules.no_wrong_result(nodes.wrong_results)
+    if not has_served:
         rules.fault_is_reported(world)
     rules.no_value_is_discarded(world, damaged)
     return Outcome.PASSED

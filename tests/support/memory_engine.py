@@ -171,7 +171,7 @@ class MemoryEngine:
             )
         if check is not None and self.commit_sequence:
             is_empty = not (self.directory.hints or any(self.directory.leaves.values()))
-            await check(DatabasePreview(self.incarnation, self.metadata, is_empty))
+            await check(DatabasePreview(self.incarnation, self.commit_sequence, self.metadata, is_empty))
         self.directory.in_use = True
         self._unusable = None
         if not self.directory.leaves_are_corrupt:

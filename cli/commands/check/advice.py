@@ -80,8 +80,8 @@ def _advise_on_database(diagnosis: Diagnosis, others: OtherReplicas) -> Advice:
     if topology.n == 1:
         outlook = (
             "No other node stores these keys, so you need to restore a backup. Writes made after the backup are lost. "
-            "If you have no backup, copy the data directory and try to start the node. It serves the intact records, "
-            "and never returns a corrupt value."
+            "If you have no backup, copy the data directory and try to start the node. It never returns a corrupt "
+            "value, and if writes are missing, it says how to accept their loss."
         )
         return Advice("restore", outlook, tuple(_restore_steps(diagnosis, len(topology.members))))
     risk = "The only data lost is weak and eventual writes that had not reached another node."

@@ -226,6 +226,11 @@ class NodeConfig:
         "Start a separate cluster from copies of another cluster's data directories. Set this on every node of the "
         "new cluster.",
     )
+    accept_loss: str = _setting(
+        _Value("ID", "", str),
+        "Start a single node with the data that is left after a loss. The node prints the id when it refuses to start, "
+        "and the id accepts no other loss.",
+    )
     cluster_secret: bytes = _setting(
         _Value("FILE", "", text_values.secret),
         "A file with the shared secret that nodes use to authenticate each other.",

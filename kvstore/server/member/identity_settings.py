@@ -34,6 +34,7 @@ def identity_settings(config: NodeConfig, tls: TlsProvider | None = None) -> Ide
         partitions=config.partitions,
         zone=config.zone,
         new_cluster=config.new_cluster,
+        accept_loss=config.accept_loss,
         advertised_peer=config.advertised_peer,
         advertised_http=config.advertised_http,
         cluster_secrets=config.cluster_secrets,

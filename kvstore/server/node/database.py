@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
+from collections.abc import Mapping
 
 import structlog
 
@@ -51,7 +52,7 @@ class NodeDatabase:
     def _create_engine(self) -> None:
         # Some writes bypass the group commit, so the engine must be able to end the process too.
         self.engine = TimedEngine(
-            self._config.data, self._recorder, self._exit_after_failed_commit, is_only_copy=not self._has_other_replicas
+            self._config.data, self._recorder, self._exit_after_failed_commit, is_only_copy=self._is_only_copy
         )
         self.commits = GroupCommit(self.engine, self._exit_after_failed_commit, self._commit_timer)
 
@@ -129,6 +130,10 @@ class NodeDatabase:
     @property
     def _has_other_replicas(self) -> bool:
         return bool(self._config.join) or min(self._config.replicas, len(self._config.members)) > 1
+
+    def _is_only_copy(self, metadata: Mapping[str, bytes]) -> bool:
+        topology = DirectoryState(metadata).topology()
+        return not self._has_other_replicas if topology is None else topology.n == 1
 
     async def _replace_corrupt_database(self, corruption: DataDirectoryCorrupt) -> None:
         """Move the corrupt database aside, and create an empty one that must be recovered before the node serves."""

@@ -93,6 +93,8 @@ def _way_out(cluster: ClusterNode) -> str:
     recover = "run `kvstore cluster recover` to continue with the data that is left."
     if cluster.disk_monitor.usage.set_aside:
         recover += " If `kvstore put-back` finds its earlier database sound, less is lost."
+    if topology.n == 1 and cluster.health.flags & HealthFlag.RECOVERING:
+        return f"No other node has its keys. Restore a backup, or {recover}"
     if awaited:
         names, pronoun = ", ".join(topology.names(awaited)), "it is" if len(awaited) == 1 else "they are"
         return f"Start {names}, or repair the network. Only if {pronoun} gone for good, {recover}"

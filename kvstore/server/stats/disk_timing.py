@@ -12,7 +12,7 @@ from kvstore.server.file_probe import FileProbe
 from kvstore.server.metrics import Metrics
 from kvstore.server.stats.windows import DurationSamples
 from kvstore.storage.disk_usage import DiskUsage
-from kvstore.storage.engine import CorruptState, ScanPage, StorageBatch
+from kvstore.storage.engine import CorruptState, IsOnlyCopy, ScanPage, StorageBatch
 from kvstore.storage.ranges import RangeBlock, RangeQuery
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -55,7 +55,7 @@ class TimedEngine(SqliteEngine):
         recorder: WaitRecorder,
         on_failure: Callable[[BaseException], None],
         *,
-        is_only_copy: bool = False,
+        is_only_copy: IsOnlyCopy = lambda metadata: False,
     ) -> None:
         super().__init__(directory, on_failure=on_failure, is_only_copy=is_only_copy)
         self._recorder = recorder

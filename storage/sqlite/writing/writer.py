@@ -21,6 +21,7 @@ from kvstore.storage.engine import (
     DatabasePreview,
     DataDirectoryCorrupt,
     DataDirectoryUnusable,
+    IsOnlyCopy,
     OutOfDiskSpace,
     RetryableWriteError,
     StorageBatch,
@@ -64,7 +65,9 @@ LOG_SHARE_OF_FREE_SPACE = 0.1
 class SqliteWriter:
     """Owns the write connection and the lock on the data directory. All methods must be called from one thread."""
 
-    def __init__(self, directory: DataDirectory, cache_bytes: int, *, is_only_copy: bool = False) -> None:
+    def __init__(
+        self, directory: DataDirectory, cache_bytes: int, *, is_only_copy: IsOnlyCopy = lambda metadata: False
+    ) -> None:
         self.incarnation = ""
         self.commit_sequence = 0
         self.metadata: dict[str, bytes] = {}
@@ -78,6 +81,7 @@ class SqliteWriter:
         self._reserve = DiskReserve(directory.path / RESERVE_NAME)
         self._checkpointer = Checkpointer(directory, self._reserve)
         self._count_file = CommitCountFile(directory.commit_count)
+        self._lost_commits: LostCommitCheck
         self._journal: StateJournal | None = None
         """The state journal, if `inspect` could read it."""
         self._moved_pages_at: int | None = None
@@ -102,6 +106,7 @@ class SqliteWriter:
                 raise DataDirectoryCorrupt(
                     f"Corrupt database: {directory.database} was marked as corrupt when it was last used: {reason}"
                 )
+            self._lost_commits = LostCommitCheck(directory)
             if not is_created(directory):
                 return None
             if with_log := has_log(directory):
@@ -113,7 +118,13 @@ class SqliteWriter:
                 self._journal = self._load_journal(connection)
                 has_hints = connection.execute("SELECT 1 FROM hints LIMIT 1").fetchone() is not None
             is_empty = not (has_hints or self.leaf_sums.are_corrupt or self.leaf_sums.current())
-            return DatabasePreview(self.incarnation, dict(self.metadata), is_empty)
+            self._lost_commits.compare_count(self._count, self.metadata, is_only_copy=self._is_only_copy(self.metadata))
+            metadata = self.metadata | self._lost_commits.as_metadata()
+            return DatabasePreview(self.incarnation, self.commit_sequence, metadata, is_empty)
+
+    @property
+    def _count(self) -> CommitCount:
+        return CommitCount(self.incarnation, self.commit_sequence)
 
     def open(self) -> StateJournal:
         """Open the database for writing, after `inspect`, and return the replayed state journal.
@@ -122,7 +133,8 @@ class SqliteWriter:
         """
         with self._explain_errors():
             self._make_room_for_log_index()
-            lost_commits = LostCommitCheck(self._directory, is_only_copy=self._is_only_copy)
+            lost_commits = self._lost_commits
+            lost_commits.save_evidence()
             self._directory.ensure_database_file()
             connection = self._guard.connection = connect(self._directory.database)
             prepare_database(connection, self._directory.database, self._cache_bytes)
@@ -132,14 +144,13 @@ class SqliteWriter:
                 if (journal := self._journal) is None:  # The tables have just been created.
                     self._load_metadata(connection)
                     journal = self._load_journal(connection)
-                count = lost_commits.compare_count(CommitCount(self.incarnation, self.commit_sequence), self.metadata)
                 if lost_commits.reason is not None:
                     verify_after_log_truncation(connection, lost_commits.reason)
             self._is_accepted = True
             if not self._checkpointer.checkpoint(connection):
                 self._checkpointer.trim_log_file(connection)
             lost_commits.store(connection, self.metadata)
-            self._open_count_file(connection, count)
+            self._open_count_file(connection, lost_commits.next_count(self._count))
             if migrate(connection, self._directory):
                 self._checkpointer.checkpoint(connection)
             self._shard_position = self.commit_sequence * ROWS_PER_SHARD  # Restarts must not favour one shard.

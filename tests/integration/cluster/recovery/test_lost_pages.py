@@ -206,9 +206,17 @@ async def filled_large_cluster(count: int, anti_entropy_interval_s: float = ANTI
     return cluster
 
 
-@pytest.mark.parametrize("count", [1, 3])
-async def test_requests_check_no_rows_after_a_restart_with_equal_replicas(count: int, checks: list[int]) -> None:
-    cluster = await filled_large_cluster(count, INTERVAL_S)
+async def test_single_node_checks_the_rows_of_a_key_once_after_a_restart(checks: list[int]) -> None:
+    cluster = await filled_large_cluster(1)
+    await restart_large(cluster, 0)
+    checks.clear()
+    for _ in range(2):
+        assert (await cluster.get(0, KEYS[0])).record.value == b"value"
+    assert checks == [1]
+
+
+async def test_requests_check_no_rows_after_a_restart_with_equal_replicas(checks: list[int]) -> None:
+    cluster = await filled_large_cluster(3, INTERVAL_S)
     await cluster.restart_all()
     await until(lambda: not any(node.replica.trust.unconfirmed for node in cluster.nodes), timeout_s=1.0)
     checks.clear()

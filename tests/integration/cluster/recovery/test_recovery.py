@@ -304,14 +304,14 @@ async def test_recovery_among_five_replicas_tolerates_one_peer_down() -> None:
     assert isinstance(await cluster.put(1, KEYS[1], b"three of five"), WriteOk)
 
 
-async def test_single_replica_continues_with_the_data_that_it_has() -> None:
+async def test_single_replica_that_has_lost_commits_waits_for_the_operator() -> None:
     cluster = await form_cluster(1)
     await cluster.put(0, b"key", b"value", needed=1)
     directory = await cluster.kill(0)
     directory.metadata[LOG_TRUNCATED_METADATA] = b"the log ends in damage"
     node = await cluster.start_node(0, directory)
-    await wait_until_recovered(node)
-    assert isinstance(await cluster.get(0, b"key"), ReadOk)
+    await until(lambda: "--accept-data-loss" in node.health.reason_for(HealthFlag.RECOVERING))
+    assert not isinstance(await cluster.get(0, b"key"), ReadOk)
 
 
 async def test_recovery_handles_inventory_pages_that_end_at_different_keys(monkeypatch: pytest.MonkeyPatch) -> None:
