@@ -60,6 +60,9 @@ def _setting_options(command: Callable[..., None]) -> Callable[..., None]:
 _literal_option = click.option(
     "--literal", is_flag=True, help="Accept a PREFIX with * or with spaces around it, because the keys start that way."
 )
+_accept_loss_option = click.option(  # This has no environment variable, because a loss must be deliberate each time.
+    "--accept-loss", is_flag=True, help="Go ahead even if history or a setting is lost that the command does not name."
+)
 
 
 def _no_setting_error(flags: list[str]) -> click.UsageError:
@@ -71,20 +74,23 @@ def _no_setting_error(flags: list[str]) -> click.UsageError:
 @click.argument("prefix", type=KEY)
 @_setting_options
 @_literal_option
+@_accept_loss_option
 @timed_store_options
 @click.pass_obj
-def set_command(options: CliOptions, /, prefix: str, literal: bool, **settings: Any) -> None:
+def set_command(options: CliOptions, /, prefix: str, literal: bool, accept_loss: bool, **settings: Any) -> None:
     """Set the policy of the keys that start with PREFIX.
 
-    This replaces all settings of the prefix's previous policy, and warns if that turns one off. To keep the others, use
-    `kvstore policy update`. --keep-versions or --keep-for turns history on, and the keys then accept only strong
-    writes.
+    This replaces the prefix's previous policy, and fails with exit code 4 if that would end a setting that you leave
+    out. To keep the others, use `kvstore policy update`. --keep-versions or --keep-for turns history on, and the keys
+    then accept only strong writes.
     """
     if all(value is None for value in settings.values()):
         raise _no_setting_error(_FLAGS)
     _change(
         options,
-        lambda client: client.set_policy(prefix, **settings, literal=literal, timeout=options.timeout),
+        lambda client: client.set_policy(
+            prefix, **settings, literal=literal, accept_loss=accept_loss, timeout=options.timeout
+        ),
         "setting",
     )
 
@@ -93,6 +99,7 @@ def set_command(options: CliOptions, /, prefix: str, literal: bool, **settings: 
 @click.argument("prefix", type=KEY)
 @_setting_options
 @_literal_option
+@_accept_loss_option
 @click.option(
     "--unset",
     type=click.Choice(_FLAGS),
@@ -102,7 +109,9 @@ def set_command(options: CliOptions, /, prefix: str, literal: bool, **settings: 
 )
 @timed_store_options
 @click.pass_obj
-def update_command(options: CliOptions, /, prefix: str, unset: tuple[str, ...], literal: bool, **settings: Any) -> None:
+def update_command(
+    options: CliOptions, /, prefix: str, unset: tuple[str, ...], literal: bool, accept_loss: bool, **settings: Any
+) -> None:
     """Change some settings of the policy of PREFIX, and keep the others.
 
     This creates the policy if there is none, and removes it if no setting is left.
@@ -115,7 +124,9 @@ def update_command(options: CliOptions, /, prefix: str, unset: tuple[str, ...], 
         raise _no_setting_error([*_FLAGS, "unset"])
     _change(
         options,
-        lambda client: client.update_policy(prefix, **changes, literal=literal, timeout=options.timeout),
+        lambda client: client.update_policy(
+            prefix, **changes, literal=literal, accept_loss=accept_loss, timeout=options.timeout
+        ),
         "updating",
     )
 
@@ -158,14 +169,21 @@ def list_command(options: CliOptions) -> None:
 
 @policy_command.command("remove", cls=DashArgumentCommand)
 @click.argument("prefix", type=KEY)
+@_accept_loss_option
 @timed_store_options
 @click.pass_obj
-def remove_command(options: CliOptions, prefix: str) -> None:
+def remove_command(options: CliOptions, prefix: str, accept_loss: bool) -> None:
     """Remove the policy of PREFIX.
 
-    The recorded history stays until you erase it. Removing a policy that does not exist succeeds.
+    Its keys then follow the policies of shorter prefixes. If those keep less history or have a weaker default level,
+    the command fails with exit code 4. If they keep none, the recorded history stays until you erase it. Removing a
+    policy that does not exist succeeds.
     """
-    removed = _with_warnings(options, lambda client: client.remove_policy(prefix, timeout=options.timeout), "removing")
+    removed = _with_warnings(
+        options,
+        lambda client: client.remove_policy(prefix, accept_loss=accept_loss, timeout=options.timeout),
+        "removing",
+    )
     show_fields({"prefix": prefix, "removed": removed}, options.output)
 
 

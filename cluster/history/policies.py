@@ -24,9 +24,9 @@ from kvstore.cluster.history.lease import EXPIRED_AFTER_S, PolicyLease, majoriti
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency_policies import ConsistencyPolicies
-from kvstore.cluster.model.history_loss import HistoryLoss, history_loss
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
 from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, POLICIES_MAX, PolicyChange, PolicyTable
+from kvstore.cluster.model.policy_loss import ANY_LOSS, PolicyLoss, unaccepted_loss
 from kvstore.cluster.protocol.messages.heartbeats import HeartbeatReply
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
 from kvstore.cluster.protocol.messages.replication import PeerResult, Respond, Unhealthy
@@ -74,9 +74,9 @@ class NotInForce(Exception):
 
 
 class LossNotAccepted(Exception):
-    """The change was not stored, because it would lose history in a way that the caller has not accepted."""
+    """The change was not stored, because it would cause a loss that the caller has not accepted."""
 
-    def __init__(self, loss: HistoryLoss) -> None:
+    def __init__(self, loss: PolicyLoss) -> None:
         super().__init__(loss)
         self.loss = loss
 
@@ -271,11 +271,11 @@ class Policies:
         timeout_s: float,
         *,
         may_only_relax_quota: bool = False,
-        accept_loss: str | None = None,
+        accept_loss: str | None = ANY_LOSS,
     ) -> tuple[PolicyTable, PolicyTable]:
         """Change a prefix's policy atomically, and return the tables before and after. Announce the change afterwards.
 
-        If `accept_loss` is given, the change may cause only the HistoryLoss with that id.
+        `accept_loss` limits what the change may lose, as described for unaccepted_loss().
         Raises RegisterError, TooManyPolicies, NeedsMoreMembers or LossNotAccepted.
         """
         now_ms = self._services.context.ballots.now_ms()
@@ -283,18 +283,12 @@ class Policies:
         deadline_s = now_s() + timeout_s
         before: PolicyTable | None = None
 
-        def unaccepted_loss(table: PolicyTable) -> HistoryLoss | None:
-            if accept_loss is None:
-                return None
-            loss = history_loss(table, table.with_policy(prefix, change, now_ms), prefix)
-            return loss if loss and loss.id != accept_loss else None
-
         def apply(value: bytes | None, _: int) -> bytes | None:
             nonlocal before
             table = PolicyTable.decode(value)
             if may_only_relax_quota and not table.only_relaxes_quota(prefix, change, now_ms):
                 return None
-            if unaccepted_loss(table):
+            if unaccepted_loss(table, prefix, change, accept_loss):
                 return None
             changed = table.with_policy(prefix, change, now_ms)
             is_needed = changed.by_prefix != table.by_prefix and len(changed.by_prefix) <= POLICIES_MAX
@@ -309,7 +303,7 @@ class Policies:
             only_relaxes_quota = is_stored and (before or stored).only_relaxes_quota(prefix, change, now_ms)
             if may_only_relax_quota and not only_relaxes_quota:
                 raise NeedsMoreMembers
-            if loss := unaccepted_loss(stored):
+            if loss := unaccepted_loss(stored, prefix, change, accept_loss):
                 raise LossNotAccepted(loss)
             if not is_stored:
                 raise TooManyPolicies

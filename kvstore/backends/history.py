@@ -55,12 +55,13 @@ class HistoryStore(Protocol):
 
     async def policies(self) -> list[values.Policy]: ...
 
-    async def set_policy(self, prefix: str, policy: Policy) -> PolicyResult: ...
+    async def set_policy(self, prefix: str, policy: Policy, *, accept_loss: bool) -> PolicyResult:
+        """Replace a policy. Without `accept_loss`, each change refuses a loss that it does not name."""
 
-    async def update_policy(self, prefix: str, update: PolicyUpdate) -> PolicyResult:
+    async def update_policy(self, prefix: str, update: PolicyUpdate, *, accept_loss: bool) -> PolicyResult:
         """Change some settings atomically, so that a concurrent change of the others is kept."""
 
-    async def remove_policy(self, prefix: str) -> bool:
+    async def remove_policy(self, prefix: str, *, accept_loss: bool) -> bool:
         """Remove the policy of exactly this prefix, and return True if there was one."""
 
 

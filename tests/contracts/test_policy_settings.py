@@ -32,7 +32,7 @@ def test_public_result_has_exactly_the_settings() -> None:
 @pytest.mark.parametrize("method", ["set_policy", "update_policy"])
 def test_client_method_takes_exactly_the_settings(client, method) -> None:
     parameters = inspect.signature(getattr(client, method)).parameters
-    assert [*parameters] == ["self", "prefix", *NAMES, "literal", "timeout"]
+    assert [*parameters] == ["self", "prefix", *NAMES, "literal", "accept_loss", "timeout"]
 
 
 def test_key_inherits_every_setting() -> None:

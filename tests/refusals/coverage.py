@@ -24,7 +24,7 @@ REASONS = {
     "version-lost": "Only a read with a session or `at_least` gets it, and it never ends.",
     "token-exists change-refused snapshot-gone": "They concern tokens, members and backups, which no row creates.",
     "result-erased": "Only a retry after an erasure gets it, and it never ends.",
-    "history-loss": "It needs the parameter accept_loss, which only the web console sends.",
+    "history-loss": "Only a change of a policy gets it, and it never ends. The specification checks that.",
     "restore-refused restore-unfinished": "A restore begins only in an empty cluster, so before any other work.",
     "promoted": "Only a copy gets it, and must then stop for good. The specification checks that.",
     "too-many-attempts": "It replaces `unauthenticated` in a flood, and has the same class.",

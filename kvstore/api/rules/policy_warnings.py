@@ -1,29 +1,59 @@
-"""Describes the effects of a policy change that its author has not asked for."""
+"""Describes the losses for which a policy change is refused, and the settings that nested policies hide."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 from kvstore.api.bodies.policy_json import settings_json
-from kvstore.cluster.model.history_loss import HistoryLoss
-from kvstore.cluster.model.policies import NO_POLICY, Policy, PolicyTable, PolicyUpdate
-from kvstore.cluster.model.policy_settings import KEEP_VERSIONS_MAX, QUOTA_SETTINGS, SETTINGS
+from kvstore.cluster.model.policies import NO_POLICY, Policy, PolicyChange, PolicyTable, PolicyUpdate
+from kvstore.cluster.model.policy_loss import ANY_LOSS, PolicyLoss, given_settings, unaccepted_loss
+from kvstore.cluster.model.policy_settings import SETTINGS
+from kvstore.errors import ConditionFailed
 
+LOSS_CODE = "history-loss"
 _FIELDS = {setting.name: setting.field for setting in SETTINGS if not setting.is_quota}
 _INHERITED_WITH = {setting.name: setting.inherited_with for setting in SETTINGS if setting.inherited_with}
-_ADVICE = "To change some settings and keep the others, use `kvstore policy update`."
 
 
 def policy_warnings(before: PolicyTable, after: PolicyTable, prefix: bytes, change: Policy | PolicyUpdate) -> list[str]:
-    given = _given_settings(change)
+    given = given_settings(change)
     return [
-        *_side_effects(before, after, prefix, given),
-        *_removed_quotas(before, prefix, change),
+        *_hidden_in_shorter_prefixes(before, after, prefix),
+        *(_more_versions(before, after, prefix, given) if isinstance(change, Policy) else ()),
         *_hidden_by_longer_prefixes(after, prefix, given),
     ]
 
 
-def loss_warning(loss: HistoryLoss) -> str:
+def refuse_unnamed_loss(table: PolicyTable, prefix: bytes, change: PolicyChange, *, accept_loss: bool) -> None:
+    """Raise the error that a node would return for this change, in a store that has no nodes."""
+    if loss := unaccepted_loss(table, prefix, change, ANY_LOSS if accept_loss else None):
+        raise ConditionFailed(loss_refusal(loss, change), code=LOSS_CODE, **loss_fields(loss))
+
+
+def loss_refusal(loss: PolicyLoss, change: PolicyChange) -> str:
+    is_replaced = isinstance(change, Policy) and not loss.is_named
+    alternative = "To keep the other settings, use `kvstore policy update` or update_policy(). " if is_replaced else ""
+    return (
+        f"Confirmation required. {loss_warning(loss)} Nothing was changed. {alternative}To go ahead, repeat the change "
+        f"with --accept-loss, with accept_loss=True in Python, or with accept_loss={loss.id} over HTTP."
+    )
+
+
+def loss_fields(loss: PolicyLoss) -> dict[str, Any]:
+    return {"loss_id": loss.id, "warning": loss_warning(loss)} | ({} if loss.loses_history else {"keeps_history": True})
+
+
+def loss_warning(loss: PolicyLoss) -> str:
+    sentences = [_history_warning(loss)] if loss.loses_history else []
+    if ended := [f"{name}={_text(loss.old, name)}" for name in loss.settings]:
+        sentences.append(f"This ends the {'setting' if len(ended) == 1 else 'settings'} {', '.join(ended)}.")
+    if "consistency" in loss.settings and loss.new.consistency:
+        sentences.append(f"The keys get the default level {loss.new.consistency} from a shorter prefix.")
+    return " ".join(sentences)
+
+
+def _history_warning(loss: PolicyLoss) -> str:
     if not loss.new.keep_versions:
         return (
             "This turns history off, so values that are written from now on cannot be restored. "
@@ -45,35 +75,20 @@ def _retention(policy: Policy) -> str:
     return f"{policy.keep_versions:,} {'version' if policy.keep_versions == 1 else 'versions'} {age}"
 
 
-def _removed_quotas(before: PolicyTable, prefix: bytes, change: Policy | PolicyUpdate) -> Iterator[str]:
-    old = before.by_prefix.get(prefix, NO_POLICY)
-    for setting in QUOTA_SETTINGS if isinstance(change, Policy) else ():
-        if (limit := getattr(old, setting.field)) and not getattr(change, setting.field):
-            yield f"The setting {setting.name} is now off for {prefix.decode()!r}. It was {limit:,}. {_ADVICE}"
-
-
-def _given_settings(change: Policy | PolicyUpdate) -> set[str]:
-    if isinstance(change, PolicyUpdate):
-        return {name for name, field in _FIELDS.items() if getattr(change, field) is not None}
-    is_implied = change.keep_for_ms and change.keep_versions == KEEP_VERSIONS_MAX
-    return {name for name, field in _FIELDS.items() if getattr(change, field)} - {"keep_versions" if is_implied else ""}
-
-
-def _side_effects(before: PolicyTable, after: PolicyTable, prefix: bytes, given: set[str]) -> Iterator[str]:
-    """Describe each setting that has changed although it was not given, or that hides that of a shorter prefix."""
+def _hidden_in_shorter_prefixes(before: PolicyTable, after: PolicyTable, prefix: bytes) -> Iterator[str]:
     old, new = before.policy_of(prefix), after.policy_of(prefix)
     for name, field in _FIELDS.items():
-        if getattr(old, field) in (0, getattr(new, field)):
-            continue
-        source = _source(before, prefix, name)
-        if source == prefix and name in given:
-            continue
-        if name == "keep_versions" and not new.keep_versions:
-            effect = f"History is now off for {prefix.decode()!r}. The setting keep_versions was {_text(old, name)}"
-        else:
-            effect = f"The setting {name} is now {_text(new, name)} for {prefix.decode()!r}. It was {_text(old, name)}"
-        cause = "" if source == prefix else f" in the policy of {source.decode()!r}, which the new policy hides"
-        yield f"{effect}{cause}." + ("" if name in given else f" {_ADVICE}")
+        if getattr(old, field) not in (0, getattr(new, field)) and (source := _source(before, prefix, name)) != prefix:
+            yield (
+                f"The setting {name} is now {_text(new, name)} for {prefix.decode()!r}. It was {_text(old, name)} in "
+                f"the policy of {source.decode()!r}, which the new policy hides."
+            )
+
+
+def _more_versions(before: PolicyTable, after: PolicyTable, prefix: bytes, given: set[str]) -> Iterator[str]:
+    old, new = before.by_prefix.get(prefix, NO_POLICY).keep_versions, after.policy_of(prefix).keep_versions
+    if 0 < old < new and "keep_versions" not in given:
+        yield f"The setting keep_versions is now {new:,} for {prefix.decode()!r}. It was {old:,}."
 
 
 def _hidden_by_longer_prefixes(table: PolicyTable, prefix: bytes, given: set[str]) -> Iterator[str]:

@@ -15,6 +15,7 @@ from kvstore.api.bodies.policy_json import settings_json
 from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.parsers.durations import duration_text, parse_duration
 from kvstore.api.paths import CHANGES, HISTORY, POLICIES
+from kvstore.api.rules.policy_warnings import LOSS_CODE
 from kvstore.api.rules.validation import needs_literal
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import Result, decode_response, value_bytes_of
@@ -25,7 +26,7 @@ from kvstore.cluster.model.policies import Policy, PolicyUpdate
 from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.cluster.model.restoration import OWNED, Restoration
 from kvstore.cluster.runtime.clock import SystemClock
-from kvstore.errors import NotApplied, NotFound, Unsupported
+from kvstore.errors import ConditionFailed, NotApplied, NotFound, Unsupported
 
 _LAST_KEY = "\U0010ffff" * 8
 log = logging.getLogger("kvstore.client")
@@ -74,16 +75,28 @@ class HttpHistory:
     async def policies(self) -> list[values.Policy]:
         return await self._send("GET", POLICIES, {}, lambda body: [*map(_policy_of, body["policies"])])
 
-    async def set_policy(self, prefix: str, policy: Policy) -> PolicyResult:
+    async def set_policy(self, prefix: str, policy: Policy, *, accept_loss: bool) -> PolicyResult:
         body = orjson.dumps({name: value for name, value in settings_json(policy, duration_text).items() if value})
-        return await self._send("PUT", POLICIES, _policy_query(prefix), _policy_result_of, body)
+        return await self._change_policy("PUT", _policy_query(prefix), _policy_result_of, accept_loss, body)
 
-    async def update_policy(self, prefix: str, update: PolicyUpdate) -> PolicyResult:
+    async def update_policy(self, prefix: str, update: PolicyUpdate, *, accept_loss: bool) -> PolicyResult:
         body = orjson.dumps(settings_json(update, duration_text))
-        return await self._send("PATCH", POLICIES, _policy_query(prefix), _policy_result_of, body)
+        return await self._change_policy("PATCH", _policy_query(prefix), _policy_result_of, accept_loss, body)
 
-    async def remove_policy(self, prefix: str) -> bool:
-        return await self._send("DELETE", POLICIES, {"prefix": prefix}, _removal_of)
+    async def remove_policy(self, prefix: str, *, accept_loss: bool) -> bool:
+        return await self._change_policy("DELETE", {"prefix": prefix}, _removal_of, accept_loss)
+
+    async def _change_policy(
+        self, method: str, query: dict[str, str], decode: Callable[[Any], Result], accept_loss: bool, body: bytes = b""
+    ) -> Result:
+        """Accept a loss only once it was refused, because a node of release 0.7.0 takes ANY_LOSS for a wrong id."""
+        try:
+            return await self._send(method, POLICIES, query, decode, body)
+        except ConditionFailed as error:
+            if not (accept_loss and error.code == LOSS_CODE):
+                raise
+            loss_id = error.fields["loss_id"]
+        return await self._send(method, POLICIES, query | {"accept_loss": loss_id}, decode, body)
 
     async def _send(
         self, method: str, path: str, query: Mapping[str, str], decode: Callable[[Any], Result], body: bytes = b""

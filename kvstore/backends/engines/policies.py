@@ -12,7 +12,7 @@ from typing import NoReturn
 import msgspec
 
 from kvstore import values
-from kvstore.api.rules.policy_warnings import policy_warnings
+from kvstore.api.rules.policy_warnings import policy_warnings, refuse_unnamed_loss
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
@@ -38,27 +38,28 @@ class EnginePolicies:
         table = decode_table(await self._new_call(is_read=True).read_cell(layout.POLICIES))
         return [to_public_policy(prefix.decode(), policy) for prefix, policy in table.by_prefix.items()]
 
-    async def set_policy(self, prefix: str, policy: Policy | PolicyUpdate) -> PolicyResult:
+    async def set_policy(self, prefix: str, policy: Policy | PolicyUpdate, *, accept_loss: bool) -> PolicyResult:
         if not is_storable(policy):
             raise no_history_error()
-        before, after = await self._change(encoded := prefix.encode(), policy)
+        before, after = await self._change(encoded := prefix.encode(), policy, accept_loss)
         stored = to_public_policy(prefix, after.by_prefix.get(encoded, NO_POLICY))
         return stored, policy_warnings(before, after, encoded, policy)
 
-    async def update_policy(self, prefix: str, update: PolicyUpdate) -> PolicyResult:
-        return await self.set_policy(prefix, update)
+    async def update_policy(self, prefix: str, update: PolicyUpdate, *, accept_loss: bool) -> PolicyResult:
+        return await self.set_policy(prefix, update, accept_loss=accept_loss)
 
-    async def remove_policy(self, prefix: str) -> bool:
-        before, _ = await self._change(prefix.encode(), None)
+    async def remove_policy(self, prefix: str, *, accept_loss: bool) -> bool:
+        before, _ = await self._change(prefix.encode(), None, accept_loss)
         return prefix.encode() in before.by_prefix
 
-    async def _change(self, prefix: bytes, change: PolicyChange) -> tuple[PolicyTable, PolicyTable]:
+    async def _change(self, prefix: bytes, change: PolicyChange, accept_loss: bool) -> tuple[PolicyTable, PolicyTable]:
         """Return the tables before and after the change."""
         call = self._new_call()
         with call.writing():
             while True:
                 cell = await call.read_cell(layout.POLICIES)
                 before = decode_table(cell)
+                refuse_unnamed_loss(before, prefix, change, accept_loss=accept_loss)
                 after = before.with_policy(prefix, change, now_ms=0)
                 if len(after.by_prefix) > POLICIES_MAX:
                     raise invalid_parameter("prefix", f"the store already has {POLICIES_MAX} policies; remove one")

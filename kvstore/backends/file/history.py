@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from kvstore import values
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.rules.policy_warnings import policy_warnings
+from kvstore.api.rules.policy_warnings import policy_warnings, refuse_unnamed_loss
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.backends.file.calls import FileCall
 from kvstore.backends.file.entries import live_record
@@ -230,20 +230,20 @@ class FileHistory:
 
         return await self._call.read(read)
 
-    async def set_policy(self, prefix: str, policy: Policy | PolicyUpdate) -> PolicyResult:
-        before, after, usage = await self._change_policy(encoded := prefix.encode(), policy)
+    async def set_policy(self, prefix: str, policy: Policy | PolicyUpdate, *, accept_loss: bool) -> PolicyResult:
+        before, after, usage = await self._change_policy(encoded := prefix.encode(), policy, accept_loss)
         stored = to_public_policy(prefix, after.by_prefix.get(encoded, NO_POLICY), usage)
         return stored, policy_warnings(before, after, encoded, policy)
 
-    async def update_policy(self, prefix: str, update: PolicyUpdate) -> PolicyResult:
-        return await self.set_policy(prefix, update)
+    async def update_policy(self, prefix: str, update: PolicyUpdate, *, accept_loss: bool) -> PolicyResult:
+        return await self.set_policy(prefix, update, accept_loss=accept_loss)
 
-    async def remove_policy(self, prefix: str) -> bool:
-        before, *_ = await self._change_policy(prefix.encode(), None)
+    async def remove_policy(self, prefix: str, *, accept_loss: bool) -> bool:
+        before, *_ = await self._change_policy(prefix.encode(), None, accept_loss)
         return prefix.encode() in before.by_prefix
 
     async def _change_policy(
-        self, prefix: bytes, change: PolicyChange
+        self, prefix: bytes, change: PolicyChange, accept_loss: bool
     ) -> tuple[PolicyTable, PolicyTable, Usage | None]:
         """Return the tables before and after the change, and the usage of the prefix's quota."""
 
@@ -254,6 +254,7 @@ class FileHistory:
                 if isinstance(change, PolicyUpdate):
                     raise
                 table = PolicyTable()
+            refuse_unnamed_loss(table, prefix, change, accept_loss=accept_loss)
             changed = replace(table.with_policy(prefix, change, self._now_ms()), changed_ms={})
             if len(changed.by_prefix) > POLICIES_MAX:
                 raise invalid_parameter("prefix", f"the file already has {POLICIES_MAX} policies; remove one")

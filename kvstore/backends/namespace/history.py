@@ -54,16 +54,16 @@ class NamespacedHistory:
         inside = [each for each in await self._history.policies() if each.prefix.startswith(self._names.prefix)]
         return [self._names.relative_result(policy, "prefix") for policy in inside]
 
-    async def set_policy(self, prefix: str, policy: Policy) -> PolicyResult:
-        stored, warnings = await self._history.set_policy(self._full_prefix(prefix), policy)
+    async def set_policy(self, prefix: str, policy: Policy, *, accept_loss: bool) -> PolicyResult:
+        stored, warnings = await self._history.set_policy(self._full_prefix(prefix), policy, accept_loss=accept_loss)
         return self._names.relative_result(stored, "prefix"), warnings
 
-    async def update_policy(self, prefix: str, update: PolicyUpdate) -> PolicyResult:
-        stored, warnings = await self._history.update_policy(self._full_prefix(prefix), update)
+    async def update_policy(self, prefix: str, update: PolicyUpdate, *, accept_loss: bool) -> PolicyResult:
+        stored, warnings = await self._history.update_policy(self._full_prefix(prefix), update, accept_loss=accept_loss)
         return self._names.relative_result(stored, "prefix"), warnings
 
-    async def remove_policy(self, prefix: str) -> bool:
-        return await self._history.remove_policy(self._full_prefix(prefix))
+    async def remove_policy(self, prefix: str, *, accept_loss: bool) -> bool:
+        return await self._history.remove_policy(self._full_prefix(prefix), accept_loss=accept_loss)
 
     def _full_key(self, key: str) -> str:
         """Add the prefix and check the length again, because a HistoryStore expects valid arguments."""

@@ -271,6 +271,7 @@ class AsyncHistory(AsyncKeys):
         w: Count | None = None,
         writes_need: Literal["strong", "quorum", "all"] | None = None,
         literal: bool = False,
+        accept_loss: bool = False,
         timeout: Duration | None = None,
     ) -> Policy:
         """Set the history, size limit, quota and consistency of a prefix, replacing the prefix's old policy.
@@ -282,8 +283,9 @@ class AsyncHistory(AsyncKeys):
 
         A file and etcd store `consistency`, `r`, `w` and `writes_need`, but are always strong.
 
-        The logger `kvstore.client` gets a warning if a member has missed the change, if the call turns off a setting,
-        or if nested policies hide each other's settings. To change only some settings, use `update_policy()`.
+        The call is refused if it would end a setting that it leaves out. To change only some settings, use
+        `update_policy()`. The logger `kvstore.client` gets a warning if a member has missed the change, or if nested
+        policies hide each other's settings.
 
         Args:
             prefix: The policy applies to the keys that start with this text. An empty prefix matches all keys.
@@ -301,6 +303,7 @@ class AsyncHistory(AsyncKeys):
                 asks for less raises `BadRequest`.
             literal: Accept a prefix that contains `*` or has spaces around it. These are never wildcards or padding, so
                 such a prefix raises `BadRequest` by default.
+            accept_loss: Make the change even if it loses history or a setting that the call does not name.
             timeout: The time limit, as for `put()`.
 
         Returns:
@@ -308,6 +311,7 @@ class AsyncHistory(AsyncKeys):
 
         Raises:
             BadRequest: No setting is given, a setting is out of range, or the store already has 256 policies.
+            ConditionFailed: The change would cause a loss that the call does not name. The code is `history-loss`.
             Unsupported: The store lacks a setting. etcd has only `consistency`, `r`, `w` and `writes_need`.
             NotApplied: The request was rejected or the store was unavailable, and the policy is unchanged.
             OutcomeUnknown: The policy may apply to only some writes. Repeat the call.
@@ -325,7 +329,8 @@ class AsyncHistory(AsyncKeys):
             writes_need=writes_need,
         )
         policy = validation.policy(given)
-        return _log_warnings(await (await self._history_store(timeout)).set_policy(prefix, policy))
+        store = await self._history_store(timeout)
+        return _log_warnings(await store.set_policy(prefix, policy, accept_loss=accept_loss))
 
     async def update_policy(
         self,
@@ -341,6 +346,7 @@ class AsyncHistory(AsyncKeys):
         w: Count | UnsetType | None = UNSET,
         writes_need: Literal["strong", "quorum", "all"] | UnsetType | None = UNSET,
         literal: bool = False,
+        accept_loss: bool = False,
         timeout: Duration | None = None,
     ) -> Policy:
         """Change the given settings of a prefix's policy, and keep the others. A value of None removes a setting.
@@ -361,6 +367,7 @@ class AsyncHistory(AsyncKeys):
             w: The number of replicas for writes that name no `w`.
             writes_need: The minimum for every write: "strong", "quorum" or "all".
             literal: Accept a prefix that contains `*` or has spaces around it, as for `set_policy()`.
+            accept_loss: Remove a setting even if that causes a loss, as for `remove_policy()`.
             timeout: The time limit, as for `put()`.
 
         Returns:
@@ -382,7 +389,8 @@ class AsyncHistory(AsyncKeys):
             writes_need=writes_need,
         )
         update = validation.policy_update(given)
-        return _log_warnings(await (await self._history_store(timeout)).update_policy(prefix, update))
+        store = await self._history_store(timeout)
+        return _log_warnings(await store.update_policy(prefix, update, accept_loss=accept_loss))
 
     async def policies(self, *, timeout: Duration | None = None) -> Policies:
         """List the policies of the prefixes for which the caller has the admin permission.
@@ -399,11 +407,15 @@ class AsyncHistory(AsyncKeys):
         """
         return await (await self._history_store(timeout)).policies()
 
-    async def remove_policy(self, prefix: str, *, timeout: Duration | None = None) -> bool:
-        """Remove the policy of a prefix. The recorded history stays until `erase_history()` erases it.
+    async def remove_policy(self, prefix: str, *, accept_loss: bool = False, timeout: Duration | None = None) -> bool:
+        """Remove the policy of a prefix. Its keys then follow the policies of shorter prefixes.
+
+        If that turns history off, the recorded history stays until `erase_history()` erases it.
 
         Args:
             prefix: The exact prefix that was given to `set_policy()`.
+            accept_loss: Remove the policy even if a shorter prefix keeps less history, which discards the rest, or has
+                a weaker default level. By default, this raises `ConditionFailed`.
             timeout: The time limit, as for `put()`.
 
         Returns:
@@ -412,7 +424,7 @@ class AsyncHistory(AsyncKeys):
         Raises:
             KvstoreError: The change failed, as for `set_policy()`.
         """
-        return await (await self._history_store(timeout)).remove_policy(_to_prefix(prefix))
+        return await (await self._history_store(timeout)).remove_policy(_to_prefix(prefix), accept_loss=accept_loss)
 
     async def _history_page(self, key: str, timeout: Duration | None, before: str | None) -> HistoryPage:
         return await (await self._history_store(timeout)).entries(_to_key(key), before)

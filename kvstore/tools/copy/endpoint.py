@@ -319,11 +319,14 @@ class StoreEndpoint:
         return PolicyTable({item.prefix.encode(): to_stored_policy(item) for item in listed})
 
     async def write_policy(self, prefix: str, policy: Policy | None, timeout_s: float) -> None:
-        """Set the policy of a prefix, or remove it if `policy` is None, without retries."""
+        """Set the policy of a prefix, or remove it if `policy` is None, without retries and whatever is lost."""
         if self.write_guard:
             await self.write_guard.before_write([])
         history = history_store_of(self.store, min(timeout_s, self.timeout_s))
-        await (history.remove_policy(prefix) if policy is None else history.set_policy(prefix, policy))
+        if policy is None:
+            await history.remove_policy(prefix, accept_loss=True)
+        else:
+            await history.set_policy(prefix, policy, accept_loss=True)
 
 
 def _is_invalid_key(result: object) -> bool:

@@ -25,7 +25,9 @@ def test_policy_commands_set_show_and_remove_the_settings(cli: Cli, tmp_path: Pa
     assert policy("list").json()["policies"] == [updated]
     policy("update", "a/", "--unset", "r", "-w", "all", KVSTORE_CONSISTENCY="eventual")
     assert policy("show", "a/").json() == updated | {"r": None, "w": "all"}
-    assert "consistency" not in policy("set", "a/", "--keep-versions", "2").json()
+    refused = policy("set", "a/", "--keep-versions", "2")
+    assert (refused.code, "consistency=weak, w=all, writes_need=quorum" in refused.err) == (4, True)
+    assert "consistency" not in policy("set", "a/", "--keep-versions", "2", "--accept-loss").json()
     assert "Not found" in policy("show", "a").err
 
 

@@ -70,16 +70,17 @@ def test_policy_is_set_listed_and_removed(local: Cli) -> None:
     assert local("history", "c/k").code == 3
 
 
-def test_policy_set_warns_that_history_is_off_and_the_list_of_changes_shows_the_gap(cli: Cli) -> None:
+def test_policy_set_turns_history_off_only_on_request_and_the_list_of_changes_shows_the_gap(cli: Cli) -> None:
     assert cli("policy", "set", "gap/", "--keep-versions", "20").err == ""
     since = checkpoint()
     listing = ("history", "--prefix", "gap/", "--since", since)
     complete = cli(*listing)
     assert (complete.json(), complete.err) == ({"changes": []}, "")
 
-    replaced = cli("policy", "set", "gap/", "--value-bytes-max", "64KiB")
+    refused = cli("policy", "set", "gap/", "--value-bytes-max", "64KiB")
+    assert (refused.code, "This turns history off" in refused.err) == (4, True)
+    replaced = cli("policy", "set", "gap/", "--value-bytes-max", "64KiB", "--accept-loss")
     assert (replaced.code, replaced.json()["keep_versions"]) == (0, None)
-    assert "warning: History is now off for 'gap/'" in replaced.err
     updated = cli("policy", "update", "gap/", "--keep-versions", "20")
     assert (updated.json()["value_bytes_max"], updated.err) == (65_536, "")
 
@@ -92,7 +93,8 @@ def test_policy_set_warns_that_history_is_off_and_the_list_of_changes_shows_the_
 def test_policy_commands_warn_of_nested_policies_that_hide_settings(local: Cli) -> None:
     assert local("policy", "set", "c/", "--keep-versions", "20", "--keep-for", "30d").err == ""
     assert local("policy", "set", "c/small/", "--value-bytes-max", "1KiB").err == ""
-    hiding = local("policy", "set", "c/db/", "--keep-versions", "20").err
+    assert "This ends the setting keep_for=30d" in local("policy", "set", "c/db/", "--keep-versions", "20").err
+    hiding = local("policy", "set", "c/db/", "--keep-versions", "20", "--accept-loss").err
     assert "keep_for is now off for 'c/db/'. It was 30d in the policy of 'c/'" in hiding
     assert "keep_versions does not apply to 'c/db/'" in local("policy", "update", "c/", "--keep-versions", "50").err
 

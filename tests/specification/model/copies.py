@@ -68,10 +68,10 @@ class Copy:
         deleted = self.target.batch([Operation("delete", key) for key in surplus if self.deletes])
         if self.has_policies:
             for prefix in self._target_policies().keys() - self._source_policies().keys() if self.deletes else ():
-                self.target.remove_policy(prefix)
+                self.target.remove_policy(prefix, accept_loss=True)
             for prefix, policy in self._source_policies().items():
                 if self._target_policies().get(prefix) != policy:
-                    self.target.set_policy(prefix, policy)
+                    self.target.set_policy(prefix, policy, accept_loss=True)
         counts = {"keys": len(values), "written": len(results) - refused, "refused": refused}
         return counts | {"deleted": len(deleted), "kept": 0 if self.deletes else self.reported(surplus)}
 

@@ -2,26 +2,15 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import kvstore
-from kvstore.cli.common.terminal.progress import showing_client_log
 from tests.specification.comparison import require
 from tests.specification.machine import as_datetime, step
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import Change, Moment, Policy, Refused
 from tests.specification.rules.writes import WriteRules
 from tests.specification.world import KEYS
-
-
-@contextmanager
-def logged_warnings() -> Iterator[list[str]]:
-    warnings: list[str] = []
-    with showing_client_log(warnings.append, logging.WARNING):
-        yield warnings
 
 
 def has_history(machine: WriteRules) -> bool:
@@ -47,11 +36,7 @@ class HistoryRules(WriteRules):
 
     @step("Client.set_policy", when=has_history, weight=0.7)
     def set_policy(self) -> None:
-        before = self.model.settings_in_force(prefix := self.dice.prefix())
-        with logged_warnings() as warnings:
-            self.change_policy(prefix, self.draw_policy())
-        for name in before - self.model.settings_in_force(prefix):
-            require(any(name in warning for warning in warnings), f"set_policy turned {name} off silently", warnings)
+        self.change_policy(self.dice.prefix(), self.draw_policy(), accept_loss=self.dice.chance(0.5))
 
     @step("Client.update_policy", when=has_history, weight=0.7)
     def update_policy(self) -> None:
@@ -62,12 +47,23 @@ class HistoryRules(WriteRules):
             self._update_policy(prefix, {self.dice.choice(settings): None})
 
     def _update_policy(self, prefix: str, given: dict[str, Any]) -> None:
+        given = given | {"accept_loss": self.dice.chance(0.3)}
         self.check(lambda: self.model.update_policy(prefix, **given), self.client.update_policy, prefix, **given)
 
     @step("Client.remove_policy", when=had_policy, weight=0.5)
     def remove_policy(self) -> None:
-        prefix = self.dice.prefix()
-        self.check(lambda: self.model.remove_policy(prefix), self.client.remove_policy, prefix)
+        self._remove_policy(self.dice.prefix(), accept_loss=self.dice.chance(0.3))
+
+    @step(when=has_history, weight=0.3)
+    def remove_nested_policy(self) -> None:
+        """The nested policy keeps more, so its removal would discard history."""
+        for prefix, versions in (("a/", 50), ("a", 20)):
+            self.change_policy(prefix, Policy(versions))
+            self.settle()
+        self._remove_policy("a/", accept_loss=self.dice.chance(0.3))
+
+    def _remove_policy(self, prefix: str, **options: bool) -> None:
+        self.check(lambda: self.model.remove_policy(prefix, **options), self.client.remove_policy, prefix, **options)
 
     @step("Client.policies", when=has_history, weight=0.5)
     def list_policies(self) -> None:

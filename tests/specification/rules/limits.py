@@ -135,7 +135,7 @@ class LimitRules(WriteRules):
         if before:
             self.change_policy("a/", before)
         else:
-            self.check(lambda: self.model.remove_policy("a/"), self.client.remove_policy, "a/")
+            self.check(lambda: self.model.remove_policy("a/", True), self.client.remove_policy, "a/", accept_loss=True)
 
     @step(when=lambda self: self.environment.is_virtual, has_caller=False)
     def several_keys_at_request_limits(self) -> None:

@@ -113,7 +113,7 @@ class PolicyChangeRules(ApplicationRules):
     async def _set(self, prefix: str, policy: Policy, client: Any = None) -> None:
         client = client or self.client
         if policy.settings:
-            await client.set_policy(prefix, **policy.settings)
+            await client.set_policy(prefix, **policy.settings, accept_loss=True)
         else:
             await client.remove_policy(prefix)
 

@@ -33,8 +33,11 @@ class WriteRules(Machine):
             self.dice.one_of(20, 20, 20, 3, 2, 1, None, None), keep_for, self.dice.one_of(None, None, 2, 3, 700)
         )
 
-    def change_policy(self, prefix: str, policy: Policy) -> None:
-        self.check(lambda: self.model.set_policy(prefix, policy), self.client.set_policy, prefix, **vars(policy))
+    def change_policy(self, prefix: str, policy: Policy, accept_loss: bool = True) -> None:
+        arguments = vars(policy) | {"accept_loss": accept_loss}
+        self.check(
+            lambda: self.model.set_policy(prefix, policy, accept_loss), self.client.set_policy, prefix, **arguments
+        )
 
     def operation(self, *kinds: str, key: str | None = None) -> Operation:
         return operations.draw(self.dice, self.model, self.dice.choice(kinds), key or self.key())

@@ -15,14 +15,13 @@ from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.paths import value_fields
 from kvstore.api.rules import validation
 from kvstore.api.rules.policy_harms import policy_harms
-from kvstore.api.rules.policy_warnings import loss_warning, policy_warnings
+from kvstore.api.rules.policy_warnings import LOSS_CODE, loss_fields, loss_refusal, policy_warnings
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.history.policies import LossNotAccepted, NeedsMoreMembers, NotInForce, TooManyPolicies
 from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.model.consistency_policies import tightens_writes_need
 from kvstore.cluster.model.gaps import Gap
 from kvstore.cluster.model.history import Entry
-from kvstore.cluster.model.history_loss import HistoryLoss, loss_on_removal
 from kvstore.cluster.model.locks.register import MayBeChanged
 from kvstore.cluster.model.policies import (
     NO_POLICY,
@@ -33,6 +32,7 @@ from kvstore.cluster.model.policies import (
     PolicyTable,
     PolicyUpdate,
 )
+from kvstore.cluster.model.policy_loss import loss_of
 from kvstore.cluster.model.policy_settings import CONSISTENCY_SETTINGS, QUOTA_SETTINGS, SETTINGS, PolicySetting
 from kvstore.cluster.model.restoration import OWNED
 from kvstore.cluster.model.timeline import RollbackStep
@@ -90,9 +90,9 @@ async def list_policies(context: RequestContext) -> Response:
     if not context.params.details:
         return json_response({"policies": policies})
     losses = [
-        {"prefix": prefix.decode(), **_describe_loss(loss)}
+        {"prefix": prefix.decode(), **loss_fields(loss)}
         for prefix, _ in visible
-        if (loss := loss_on_removal(table, prefix))
+        if (loss := loss_of(table, prefix, None))
     ]
     settings = [*map(_describe_setting, SETTINGS)]
     return json_response({"policies": policies, "settings": settings, "losses_on_removal": losses})
@@ -175,9 +175,7 @@ async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple
                 prefix, change, timeout_s / 2, may_only_relax_quota=bool(need), accept_loss=context.params.accept_loss
             )
         except LossNotAccepted as error:
-            detail = "Confirmation required: the change discards history or turns it off. Nothing was changed."
-            advice = f"To go ahead, repeat the request with accept_loss={error.loss.id}."
-            raise Problem("history-loss", f"{detail} {advice}", **_describe_loss(error.loss)) from None
+            raise Problem(LOSS_CODE, loss_refusal(error.loss, change), **loss_fields(error.loss)) from None
         except NeedsMoreMembers:
             detail = (
                 f"{need}, but {', '.join(down)} cannot be reached. Nothing was changed. "
@@ -298,10 +296,6 @@ def _describe_setting(setting: PolicySetting) -> dict[str, Any]:
     names = ("name", "label", "unit", "minimum", "maximum", "choices", "description")
     fields = {name: getattr(setting, name) for name in names}
     return fields | {"usage_field": f"{setting.name.removesuffix('_max')}_used" if setting.is_quota else None}
-
-
-def _describe_loss(loss: HistoryLoss) -> dict[str, Any]:
-    return {"loss_id": loss.id, "warning": loss_warning(loss)}
 
 
 def _describe_policy(prefix: bytes, policy: Policy) -> dict[str, Any]:

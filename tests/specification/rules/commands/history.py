@@ -21,23 +21,26 @@ class HistoryCommandRules(CommandClient):
 
     @step(when=has_history, weight=1.5)
     def policy_set_command(self) -> None:
-        prefix, policy = self.dice.prefix(), self.draw_policy()
-        expected = self.predict(lambda: _policy_fields(self.model.set_policy(prefix, policy)))
-        self.check_command(expected, "policy set", prefix, *self._setting_flags(vars(policy)))
+        prefix, policy, accepts = self.dice.prefix(), self.draw_policy(), self.dice.chance(0.5)
+        expected = self.predict(lambda: _policy_fields(self.model.set_policy(prefix, policy, accepts)))
+        self.check_command(
+            expected, "policy set", prefix, *self._setting_flags(vars(policy)), *flags(accept_loss=accepts)
+        )
 
     @step(when=has_history, weight=1.5)
     def policy_update_command(self) -> None:
         prefix = self.dice.choice([*self.model.state.policies, self.dice.prefix()])
         given = dict(self.dice.some(vars(self.draw_policy()).items(), 0, 3))
         unset = [f"--unset={name.replace('_', '-')}" for name, value in given.items() if value is None]
+        given["accept_loss"] = self.dice.chance(0.3)
         expected = self.predict(lambda: _policy_fields(self.model.update_policy(prefix, **given)))
         self.check_command(expected, "policy update", prefix, *self._setting_flags(given), *unset)
 
     @step(when=has_history)
     def policy_remove_and_list_commands(self) -> None:
-        prefix = self.dice.prefix()
-        removed = self.predict(lambda: {"prefix": prefix, "removed": self.model.remove_policy(prefix)})
-        self.check_command(removed, "policy remove", prefix)
+        prefix, accepts = self.dice.prefix(), self.dice.chance(0.3)
+        removed = self.predict(lambda: {"prefix": prefix, "removed": self.model.remove_policy(prefix, accepts)})
+        self.check_command(removed, "policy remove", prefix, *flags(accept_loss=accepts))
         listed = self.predict(lambda: {"policies": [*map(_policy_fields, self.model.policies())]})
         self.check_command(listed, "policy list")
 

@@ -1,7 +1,7 @@
 // The dialogs that create, change and remove a policy.
 //
-// The node decides whether a change loses history, atomically with the change. The browser could not, because a prefix
-// can inherit its history from a policy that the token may not list.
+// The node decides whether a change causes a loss, atomically with the change. The browser could not, because a prefix
+// can inherit its settings from a policy that the token may not list.
 
 import { get, Problem, timeout, write } from "./api.js";
 import { confirmAction, exclusive, failureCard, openDialog } from "./dialog.js";
@@ -33,7 +33,7 @@ async function readPolicy(prefix) {
 }
 
 /**
- * Send a change, and ask about any loss of history other than `lossId`. Return null if the user does not accept it.
+ * Send a change, and ask about any loss other than `lossId`. Return null if the user does not accept it.
  * `ask` takes the arguments of confirmAction.
  */
 async function sendChange({ method, prefix, body, query, lossId = NO_LOSS, isWanted, ask = confirmAction }) {
@@ -42,8 +42,9 @@ async function sendChange({ method, prefix, body, query, lossId = NO_LOSS, isWan
       return await write(method, PATH, { prefix, accept_loss: lossId, timeout, ...query }, body);
     } catch (problem) {
       if (problem.fields?.code !== "history-loss") throw problem;
-      const title = ["Keep less history for ", prefixName(prefix), "?"];
-      if (!isWanted() || !(await ask(title, "Keep less history", p(problem.fields.warning)))) return null;
+      const action = problem.fields.keeps_history ? "Change the settings" : "Keep less history";
+      const title = [`${action} for `, prefixName(prefix), "?"];
+      if (!isWanted() || !(await ask(title, action, p(problem.fields.warning)))) return null;
       lossId = problem.fields.loss_id;
     }
   }
