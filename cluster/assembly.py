@@ -329,7 +329,9 @@ class NodeComponents(ABC):
             count_waiting_changes=self.outbox.acknowledged_count,
             are_watches_behind=self.watches.needs_previous_epoch,
         )
-        self.admin = MembershipAdmin(self.services, self.topology_register, self.rebalancer)
+        self.admin = MembershipAdmin(
+            self.services, self.topology_register, self.rebalancer, self.policies.current_table
+        )
         self.first_balance = FirstBalance(self.services, self.admin)
 
     # -- callbacks through which a component reaches components that are built after it ------------------------------

@@ -154,6 +154,11 @@ class Policies:
         if not (self.is_current and self.lease.is_held()):
             await self._read(timeout_s)
 
+    async def current_table(self) -> PolicyTable:
+        """Return a table with every change that is in force. Raises NotChanged."""
+        await self.require_current(self._services.context.peer_health.distances.read_timeout_s(READ_TIMEOUT_S))
+        return self.table
+
     async def confirm(self, timeout_s: float) -> bool:
         """Make sure that a strong write which found no lease may follow this node's copy. Return False if it may not.
 

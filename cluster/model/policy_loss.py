@@ -6,6 +6,7 @@ setting that it merely leaves out, nor the value of a shorter prefix that takes 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from zlib import crc32
 
 from msgspec import Struct
@@ -52,10 +53,16 @@ def unaccepted_loss(table: PolicyTable, prefix: bytes, change: PolicyChange, acc
 
 
 def loss_of(table: PolicyTable, prefix: bytes, change: PolicyChange) -> PolicyLoss | None:
-    return loss_between(table, table.with_policy(prefix, change, now_ms=0), prefix, change)
+    return _loss_between(table, table.with_policy(prefix, change, now_ms=0), prefix, change)
 
 
-def loss_between(before: PolicyTable, after: PolicyTable, prefix: bytes, change: PolicyChange) -> PolicyLoss | None:
+def replacement_losses(before: PolicyTable, after: PolicyTable, prefixes: Iterable[bytes]) -> dict[bytes, PolicyLoss]:
+    """Return what these prefixes lose if a copy or a restore replaces one table by another."""
+    losses = {each: _loss_between(before, after, each, after.by_prefix.get(each, NO_POLICY)) for each in prefixes}
+    return {prefix: loss for prefix, loss in losses.items() if loss}
+
+
+def _loss_between(before: PolicyTable, after: PolicyTable, prefix: bytes, change: PolicyChange) -> PolicyLoss | None:
     """Return what a prefix loses from one table to another, in which `change` has been made to its policy."""
     old, new = _settings_of(before, prefix), _settings_of(after, prefix)
     given = given_settings(change)

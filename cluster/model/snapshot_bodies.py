@@ -32,6 +32,8 @@ class Snapshot(Struct, frozen=True):
     cluster_id: str
     values: int
     """The estimated number of values in the snapshot, including those of the cluster's internal keys."""
+    n: int = 0
+    """The cluster's number of replicas. A node of release 0.7.0 leaves it out."""
 
 
 class RestorePart(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -17,6 +17,8 @@ from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.steps import Balance, Join, MembershipStep, Replace, add_step
 from kvstore.cluster.membership.topology import ChangePhase, Member, Topology
 from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.model.locks.register import NotChanged
+from kvstore.cluster.model.policies import PolicyTable
 from kvstore.cluster.protocol.messages.rebalancing import MeasurePartition, MeasurePartitionReply
 from kvstore.cluster.rebalancing import readiness
 from kvstore.cluster.rebalancing.outcomes import (
@@ -28,7 +30,7 @@ from kvstore.cluster.rebalancing.outcomes import (
     DataLoss,
     describe_running_members,
 )
-from kvstore.cluster.rebalancing.plans import assess_data_loss, build_plan, short_id
+from kvstore.cluster.rebalancing.plans import assess_data_loss, build_plan, short_id, with_policy_effects
 from kvstore.cluster.rebalancing.rebalancer import Rebalancer
 from kvstore.cluster.rebalancing.topology_register import EpochEnded, RegisterValue, TopologyRegister
 from kvstore.cluster.runtime.tasks import poll_until
@@ -56,7 +58,14 @@ SAMPLE_PARTITIONS_MIN = 8
 class MembershipAdmin:
     """Runs the operator's membership commands on this node, and tracks the nodes that are waiting to join."""
 
-    def __init__(self, services: NodeServices, register: TopologyRegister, rebalancer: Rebalancer) -> None:
+    def __init__(
+        self,
+        services: NodeServices,
+        register: TopologyRegister,
+        rebalancer: Rebalancer,
+        read_policies: Callable[[], Awaitable[PolicyTable]],
+    ) -> None:
+        self._read_policies = read_policies
         self._services = services
         self._register = register
         self.accepted_steps = register.accepted_steps
@@ -204,7 +213,17 @@ class MembershipAdmin:
             return replace(empty, refusals=(str(reason),)), None
         down = self._services.down_members(topology)
         sizes = await self._measure_partitions(topology, first.moving_partitions)
-        return build_plan(topology, first, down, sizes), first
+        return await self._check_policies(build_plan(topology, first, down, sizes)), first
+
+    async def _check_policies(self, plan: ChangePlan) -> ChangePlan:
+        """Add what another number of replicas does to the policies. Only a higher one can be refused for them."""
+        if plan.n_after == plan.n_before or plan.refusals:
+            return plan
+        try:
+            return with_policy_effects(plan, await self._read_policies())
+        except NotChanged:
+            refusal = "Quorum unavailable: the policies cannot be read, and a higher N may affect them. Try again"
+            return replace(plan, refusals=(refusal,)) if plan.n_after > plan.n_before else plan
 
     async def _first_topology(self, topology: Topology, steps: Sequence[MembershipStep]) -> Topology:
         """Return the topology with which the membership change `steps` would begin.

@@ -7,10 +7,14 @@ from collections.abc import Collection, Iterator, Mapping
 from hashlib import sha256
 from itertools import chain, zip_longest
 
+from msgspec.structs import replace
+
 from kvstore.cluster.membership.epochs import may_lose_token_writes, surviving_replicas
 from kvstore.cluster.membership.machines import shared_machine_warnings
 from kvstore.cluster.membership.topology import MembershipChange, Topology
+from kvstore.cluster.model import policy_overlap
 from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.model.policies import PolicyTable
 from kvstore.cluster.protocol.messages.rebalancing import MeasurePartitionReply
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, DataLoss, MemberShare, Transfer
 
@@ -55,6 +59,20 @@ def build_plan(
         warnings=(*_member_warnings(before, first, change, down), *_replication_warnings(before, change)),
         refusals=tuple(_refusals(first, change, down)),
     )
+
+
+def with_policy_effects(plan: ChangePlan, table: PolicyTable) -> ChangePlan:
+    """Add the warnings and the refusal that the plan's number of replicas causes for these policies."""
+    counts = plan.n_before, plan.n_after
+    warnings, refusals = policy_overlap.lowered_count_warnings(table, *counts), []
+    if broken := policy_overlap.broken_overlaps(table, *counts):
+        refusals.append(
+            f"{policy_overlap.describe_overlaps(broken, *counts)}. Change `r` or `w` first: "
+            f"{policy_overlap.OVERLAP_ADVICE}, and `--unset r --unset w` gives that guarantee up"
+        )
+    elif ended := policy_overlap.ended_overlaps(table, *counts):
+        warnings.append(policy_overlap.describe_overlaps(ended, *counts))
+    return replace(plan, warnings=(*plan.warnings, *warnings), refusals=(*plan.refusals, *refusals))
 
 
 def _spare_replicas(node_ids: Collection[int], down: Collection[int]) -> int:

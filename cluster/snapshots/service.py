@@ -91,7 +91,7 @@ class SnapshotService:
             resumed = await self._request_from_quorum(topology, paused, ResumeCommits(name))
         finally:
             self._services.notify(participants - resumed.keys(), DropSnapshot(name))
-        return Snapshot(name, moment_ms, topology.cluster_id, max(ack.values for ack in resumed.values()))
+        return Snapshot(name, moment_ms, topology.cluster_id, max(ack.values for ack in resumed.values()), topology.n)
 
     async def page(self, name: str, after: bytes, limit: int = PAGE_KEYS) -> SnapshotEntries:
         """Return the snapshot's next page after the key `after`, with up to about `limit` keys.

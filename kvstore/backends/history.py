@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Protocol
 
 from kvstore import values
-from kvstore.cluster.model.policies import Policy, PolicyUpdate
+from kvstore.cluster.model.policies import Policy, PolicyTable, PolicyUpdate
 from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.cluster.model.quotas import Usage
 from kvstore.cluster.model.restoration import Restoration
@@ -73,6 +74,10 @@ def to_public_policy(prefix: str, policy: Policy, usage: Usage | None = None) ->
     }
     used: dict[str, Any] = {"keys_used": usage.keys, "bytes_used": usage.size} if usage else {}
     return values.Policy(prefix, **fields, **used)
+
+
+def to_table(listed: Iterable[values.Policy]) -> PolicyTable:
+    return PolicyTable({item.prefix.encode(): to_stored_policy(item) for item in listed})
 
 
 def to_stored_policy(listed: values.Policy) -> Policy:

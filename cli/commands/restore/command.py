@@ -28,6 +28,12 @@ from kvstore.cli.common.options import common_options, encryption_key_option
     is_flag=True,
     help="Restore the backup even if it lacks data, such as one that was taken with a token that may only read.",
 )
+@click.option(
+    "--accept-loss",
+    is_flag=True,
+    help="Restore the backup even if its policies end settings that the cluster already has, or lose their R + W > N "
+    "because the cluster has more replicas.",
+)
 @encryption_key_option
 @common_options
 @click.pass_obj
@@ -37,6 +43,7 @@ def restore_command(
     accept_partial: bool,
     keep_tokens: bool,
     allow_incomplete: bool,
+    accept_loss: bool,
     encryption_key_file: str | None,
 ) -> None:
     """Load a backup into a new, empty cluster of any size.
@@ -50,7 +57,7 @@ def restore_command(
     \b
     Exit codes:
       2  the encryption key is missing or wrong; nothing was written
-      4  the cluster is not empty; nothing was written
+      4  the cluster is not empty, or --accept-loss is needed; nothing was written
       6  the restore was interrupted; run it again with the same backup
       9  a backup file is corrupt or incomplete; nothing was written
     """
@@ -66,7 +73,12 @@ def restore_command(
         run.accept_partial_restore(options)
     elif files:
         run.restore_from(
-            options, files, encryption_key_file, keep_tokens=keep_tokens, allow_incomplete=allow_incomplete
+            options,
+            files,
+            encryption_key_file,
+            keep_tokens=keep_tokens,
+            allow_incomplete=allow_incomplete,
+            accept_loss=accept_loss,
         )
     else:
         raise click.UsageError("Missing argument 'FILE...'.")

@@ -8,6 +8,7 @@ from pathlib import Path
 from kvstore.api.paths import CLUSTER
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.nodes import Nodes
+from kvstore.cli.commands.restore.policies import require_no_policy_loss
 from kvstore.cli.common import signals
 from kvstore.cli.common.backups.encryption_keys import load_encryption_key
 from kvstore.cli.common.backups.files import (
@@ -51,7 +52,13 @@ KEPT_TOKENS_NOTICE = (
 
 
 def restore_from(
-    options: CliOptions, files: Sequence[Path], key_file: str | None, *, keep_tokens: bool, allow_incomplete: bool
+    options: CliOptions,
+    files: Sequence[Path],
+    key_file: str | None,
+    *,
+    keep_tokens: bool,
+    allow_incomplete: bool,
+    accept_loss: bool,
 ) -> None:
     """Verify the backup files, restore them into the cluster, and print a summary.
 
@@ -71,6 +78,8 @@ def restore_from(
 
     async def send() -> list[str]:
         async with BulkNodes(endpoints, options.credentials) as nodes:
+            if not accept_loss:
+                await require_no_policy_loss(nodes, chain)
             signals.state.change_status = REQUESTED_STATUS
             await restore(nodes, chain, on_written, keep_tokens=keep_tokens)
             signals.state.change_status = "the backup is restored"

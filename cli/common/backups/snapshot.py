@@ -67,7 +67,7 @@ async def save_snapshot(
             snapshot = download.snapshot
             path = path_for_time(snapshot.moment_ms)
             base = _base_reference(base_chain, path, snapshot.cluster_id)
-            header = BackupHeader(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)
+            header = BackupHeader(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base, n=snapshot.n)
             with BackupWriter(path, header, key, prefix) as writer:
                 async for block in differences(chain_entries(base_chain), download.blocks(show_progress)):
                     writer.add_block(block)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from kvstore.api.bodies.policy_json import settings_json
 from kvstore.cluster.model.policies import NO_POLICY, Policy, PolicyChange, PolicyTable, PolicyUpdate
 from kvstore.cluster.model.policy_loss import ANY_LOSS, PolicyLoss, given_settings, unaccepted_loss
+from kvstore.cluster.model.policy_overlap import NAMED_MAX
 from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.errors import ConditionFailed
 
@@ -38,6 +39,12 @@ def loss_refusal(loss: PolicyLoss, change: PolicyChange) -> str:
         f"Confirmation required. {loss_warning(loss)} Nothing was changed. {alternative}To go ahead, repeat the change "
         f"with --accept-loss, with accept_loss=True in Python, or with accept_loss={loss.id} over HTTP."
     )
+
+
+def describe_losses(losses: Mapping[bytes, PolicyLoss]) -> str:
+    named = [f"For {prefix.decode()!r}: {loss_warning(loss)}" for prefix, loss in losses.items()][:NAMED_MAX]
+    others = len(losses) - len(named)
+    return " ".join(named) + (f" Other prefixes with a loss: {others}." if others else "")
 
 
 def loss_fields(loss: PolicyLoss) -> dict[str, Any]:

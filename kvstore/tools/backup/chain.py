@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from kvstore.cluster.model.policies import POLICIES_KEY, PolicyTable
 from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.workers import in_batches
@@ -141,3 +142,9 @@ async def differences(before: Iterator[SnapshotEntry], now: AsyncIterator[Block]
     remaining = itertools.chain([old], before) if old else ()
     for deletions in in_blocks(SnapshotEntry(entry.key) for entry in remaining):
         yield deletions
+
+
+def chain_policies(chain: Sequence[Backup]) -> PolicyTable | None:
+    """Return the policies in a full backup and its incremental backups, or None if they have no table of policies."""
+    entry = next((entry for entry in chain_entries(chain) if entry.key >= POLICIES_KEY), None)
+    return PolicyTable.decode(entry.value) if entry and entry.key == POLICIES_KEY else None

@@ -81,6 +81,8 @@ class BackupHeader(Struct, frozen=True, tag="head"):
     """The id of the backup that this incremental backup builds on, or "" for a full backup."""
     base_file: bytes = b""
     """The path that the base backup had when this backup was written."""
+    n: int = 0
+    """The cluster's number of replicas, on which the meaning of its policies depends, or 0 if that is unknown."""
 
 
 class BackupTrailer(Struct, tag="tail"):

@@ -26,7 +26,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX, OPERATIONS_MAX, TTL_S_MIN
 from kvstore.backends.copy_state import CopyState
 from kvstore.backends.engines.store import EngineStore
 from kvstore.backends.halving import send_halving_if_too_large
-from kvstore.backends.history import to_stored_policy
+from kvstore.backends.history import to_table
 from kvstore.backends.optional_members import history_store_of
 from kvstore.backends.store import BatchResults, CallOptions, Store
 from kvstore.cluster.model.policies import Policy, PolicyTable
@@ -316,7 +316,7 @@ class StoreEndpoint:
     async def policies(self) -> PolicyTable:
         """Return the policies that the access token may manage. Raises Unsupported if the store cannot have any."""
         listed = await self.retry(history_store_of(self.store, self._options.timeout_s).policies)
-        return PolicyTable({item.prefix.encode(): to_stored_policy(item) for item in listed})
+        return to_table(listed)
 
     async def write_policy(self, prefix: str, policy: Policy | None, timeout_s: float) -> None:
         """Set the policy of a prefix, or remove it if `policy` is None, without retries and whatever is lost."""

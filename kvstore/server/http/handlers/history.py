@@ -19,6 +19,7 @@ from kvstore.api.rules.policy_warnings import LOSS_CODE, loss_fields, loss_refus
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.history.policies import LossNotAccepted, NeedsMoreMembers, NotInForce, TooManyPolicies
 from kvstore.cluster.history.service import HistoryService
+from kvstore.cluster.membership.topology import ChangePhase
 from kvstore.cluster.model.consistency_policies import tightens_writes_need
 from kvstore.cluster.model.gaps import Gap
 from kvstore.cluster.model.history import Entry
@@ -33,6 +34,7 @@ from kvstore.cluster.model.policies import (
     PolicyUpdate,
 )
 from kvstore.cluster.model.policy_loss import loss_of
+from kvstore.cluster.model.policy_overlap import OVERLAP_ADVICE, broken_overlaps, describe_overlaps
 from kvstore.cluster.model.policy_settings import CONSISTENCY_SETTINGS, QUOTA_SETTINGS, SETTINGS, PolicySetting
 from kvstore.cluster.model.restoration import OWNED
 from kvstore.cluster.model.timeline import RollbackStep
@@ -169,6 +171,7 @@ async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple
                 "be reached. Nothing was changed. Bring all members back, or remove those that are lost."
             )
             raise Problem("quorum-unavailable", detail)
+        _require_lasting_overlap(context, policies.table, prefix, change)
         need = policies.why_needed(down)
         try:
             before, after = await policies.change(
@@ -199,6 +202,21 @@ async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple
     earlier = "The earlier quota may apply" if only_relaxes_quota else "Weak writes may follow the earlier policy"
     warning = f"{earlier} on {', '.join(missing)} until a majority is reachable from there."
     return before, after, [warning] if missing else []
+
+
+def _require_lasting_overlap(context: RequestContext, table: PolicyTable, prefix: bytes, change: PolicyChange) -> None:
+    """Refuse an R + W > N that the running membership change would end. Its plan checked only the earlier policies."""
+    topology = context.service.view.topology
+    if topology.change is None or topology.change.phase is ChangePhase.RETURNING:
+        return
+    counts = topology.n, len(topology.change.placement[0])
+    known = broken_overlaps(table, *counts)
+    if broken := [each for each in broken_overlaps(table.with_policy(prefix, change, 0), *counts) if each not in known]:
+        raise Problem(
+            "change-refused",
+            f"A membership change is raising N. {describe_overlaps(broken, *counts)}. Nothing was changed. Repeat the "
+            f"change when the membership change has ended, or use other quorums: {OVERLAP_ADVICE}.",
+        )
 
 
 def _needs_every_member(before: PolicyTable, after: PolicyTable, prefix: bytes) -> bool:
