@@ -15,8 +15,8 @@ import (
 	"fmt"
 	"io"
 	"log"
-	"net"
 	"net/http"
+	"net/http/httptrace"
 	"net/url"
 	"os"
 	"strconv"
@@ -78,7 +78,7 @@ func uuid7() (string, error) {
 
 // Do sends a request to one node after another until one gives a final response, and returns the body.
 // The level is the one in Path, or else the default of the prefix or the node. A strong write is applied at most once,
-// and so is a weak increment, append or batch.
+// and so is a weak increment, append or batch. An Idempotency-Key in Headers replaces the generated one.
 func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
 	header := http.Header{}
 	for name, value := range r.Headers {
@@ -95,41 +95,52 @@ func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
 	isRead := r.Method == "GET" || r.Method == "HEAD" || query.Has("max-staleness")
 	isWrite := !isRead && !strings.HasPrefix(r.Path, "/v1/locks/")
 	mayRepeat := !isWrite || strings.HasPrefix(r.Path, "/v1/kv/") // Repeating a put or a delete gives the same value.
-	hasKey := isWrite && query.Get("consistency") != "weak" && query.Get("consistency") != "eventual"
-	if hasKey {
-		key, err := uuid7()
-		if err != nil {
-			return nil, err
-		}
-		header.Set("Idempotency-Key", key)
+	isChange := strings.HasPrefix(r.Path, "/v1/incr/") || strings.HasPrefix(r.Path, "/v1/append/")
+	hasOwnKey := header.Get("Idempotency-Key") != ""
+	hasKey := hasOwnKey || isWrite && query.Get("consistency") != "weak" && query.Get("consistency") != "eventual"
+	id, err := uuid7()
+	if err != nil {
+		return nil, err
 	}
 	deadline := time.Now().Add(retryFor).Round(0) // Round selects the wall clock, which also runs during a suspend.
 	for mayBeApplied := false; ; {
+		parameters := "timeout=" + duration(timeout)
+		if hasKey && !hasOwnKey {
+			header.Set("Idempotency-Key", id)
+			parameters += "&idempotency=logged"
+		} else if !hasKey && isChange && !query.Has("change_id") {
+			parameters += "&change_id=" + id // If anything on the way resends a weak change, the node counts it once.
+		}
+		// net/http silently resends some requests if a reused connection fails, and reports only the last try.
+		var sends atomic.Int32
+		trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { sends.Add(1) }}
 		node := c.current.Load()
-		body, err := attempt(ctx, c.Nodes[node], r, header)
+		body, err := attempt(httptrace.WithClientTrace(ctx, trace), c.Nodes[node], r, header, parameters)
 		if err == nil {
 			return body, nil
 		}
+		mayBeApplied = mayBeApplied || sends.Load() > 1
 		pause := 100 * time.Millisecond
 		if p, ok := err.(*Problem); ok {
 			if p.Forgotten {
 				return nil, p
 			}
-			if hasKey && p.Parameter == "idempotency" && (mayRepeat || !mayBeApplied) {
+			if hasKey && !hasOwnKey && p.Parameter == "idempotency" && (mayRepeat || !mayBeApplied) {
 				hasKey = false // The default level is weak or eventual, which works only without the key.
 				header.Del("Idempotency-Key")
 				continue
 			}
 			if p.status < 500 && p.status != 408 && p.status != 429 && p.Outcome != "unknown" {
-				// Only these statuses come from the data. The others say nothing about an earlier attempt.
-				if !mayBeApplied || p.Code != "" && (p.status == 404 || p.status == 409 || p.status == 410 || p.status == 412) {
+				// Only these statuses come from the data, and only with a key do they cover the earlier attempts.
+				isFromData := p.Code != "" && (p.status == 404 || p.status == 409 || p.status == 410 || p.status == 412)
+				if isRead || !mayBeApplied || isFromData && (hasKey || !isWrite) {
 					return nil, p
 				}
 				return nil, &Problem{Code: "outcome-unknown", Detail: "Outcome unknown: a retry was rejected. " + p.Detail}
 			}
 			pause += p.retryAfter
 		}
-		mayBeApplied = mayBeApplied || !isNotApplied(err)
+		mayBeApplied = mayBeApplied || sends.Load() > 0 && !isNotApplied(err)
 		if ctx.Err() == nil {
 			c.current.Store((node + 1) % int32(len(c.Nodes)))
 		}
@@ -142,16 +153,13 @@ func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
 	}
 }
 
-// isNotApplied returns true if an attempt found no connection, or if a node says that it changed nothing.
+// isNotApplied returns true if a node says that it changed nothing.
 func isNotApplied(err error) bool {
-	if p, ok := err.(*Problem); ok {
-		return p.Outcome == "not-applied" || p.Outcome == "none"
-	}
-	var failure *net.OpError
-	return errors.As(err, &failure) && failure.Op == "dial"
+	p, ok := err.(*Problem)
+	return ok && (p.Outcome == "not-applied" || p.Outcome == "none")
 }
 
-func attempt(ctx context.Context, node string, r Request, header http.Header) ([]byte, error) {
+func attempt(ctx context.Context, node string, r Request, header http.Header, parameters string) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.Wait+timeout+time.Second)
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, r.Method, node+r.Path, bytes.NewReader(r.Body))
@@ -159,10 +167,7 @@ func attempt(ctx context.Context, node string, r Request, header http.Header) ([
 		return nil, &Problem{Detail: err.Error()}
 	}
 	request.Header = header
-	request.URL.RawQuery = strings.TrimPrefix(request.URL.RawQuery+"&timeout="+duration(timeout), "&")
-	if header.Get("Idempotency-Key") != "" {
-		request.URL.RawQuery += "&idempotency=logged"
-	}
+	request.URL.RawQuery = strings.TrimPrefix(request.URL.RawQuery+"&"+parameters, "&")
 	response, err := http.DefaultClient.Do(request)
 	if err != nil {
 		return nil, err

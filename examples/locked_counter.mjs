@@ -29,7 +29,8 @@ class KvError extends Error {
 // The level is the one in `path`, or else the default of the prefix or the node. A strong write is applied at most
 // once, and so is a weak increment, append or batch. Throws a KvError, whose code is "outcome-unknown" if the write
 // may have been applied, and "unavailable" if the retries ended and nothing was changed. They end after RETRY_S, or
-// when `signal` is aborted. `session` is an object that starts as {} and keeps the KV-Session.
+// when `signal` is aborted. `session` is an object that starts as {} and keeps the KV-Session. An Idempotency-Key
+// in `headers` replaces the generated one.
 async function request(method, path, { headers = {}, body, waitS = 0, session, signal } = {}) {
   headers = new Headers(headers);
   if (TOKEN) headers.set("Authorization", `Bearer ${TOKEN}`);
@@ -38,17 +39,25 @@ async function request(method, path, { headers = {}, body, waitS = 0, session, s
   const isRead = ["GET", "HEAD"].includes(method) || /[?&]max-staleness=/.test(path);
   const isWrite = !isRead && !path.startsWith("/v1/locks/");
   const mayRepeat = !isWrite || path.startsWith("/v1/kv/"); // Repeating a put or a delete gives the same value.
-  let hasKey = isWrite && !/[?&]consistency=(weak|eventual)(&|$)/.test(path);
-  if (hasKey) headers.set("Idempotency-Key", randomUUIDv7());
+  const isChange = /^\/v1\/(incr|append)\//.test(path);
+  const hasOwnKey = headers.has("Idempotency-Key");
+  let hasKey = hasOwnKey || (isWrite && !/[?&]consistency=(weak|eventual)(&|$)/.test(path));
+  const id = randomUUIDv7();
   const deadline = Date.now() + RETRY_S * 1000;
   let failure;
   let mayBeApplied = false;
   do {
     const node = currentNode;
+    let url = NODES[node] + target;
+    if (hasKey && !hasOwnKey) {
+      headers.set("Idempotency-Key", id);
+      url += "&idempotency=logged";
+    } else if (!hasKey && isChange && !/[?&]change_id=/.test(path)) {
+      url += `&change_id=${id}`; // If anything on the way resends a weak change, the node counts it once.
+    }
     let response, data;
     try {
       const timeout = AbortSignal.timeout((waitS + TIMEOUT_S + 1) * 1000);
-      const url = NODES[node] + target + (hasKey ? "&idempotency=logged" : "");
       response = await fetch(url, { method, headers, body, signal: timeout });
       data = Buffer.from(await response.arrayBuffer());
     } catch (error) {
@@ -61,14 +70,15 @@ async function request(method, path, { headers = {}, body, waitS = 0, session, s
       const isProblem = data.length > 0 && response.headers.get("Content-Type")?.startsWith("application/problem+json");
       const problem = isProblem ? JSON.parse(data) : { detail: `HTTP status ${response.status}` };
       if (problem.forgotten) throw new KvError(problem.code, problem.detail);
-      if (hasKey && problem.parameter === "idempotency" && (mayRepeat || !mayBeApplied)) {
+      if (hasKey && !hasOwnKey && problem.parameter === "idempotency" && (mayRepeat || !mayBeApplied)) {
         hasKey = false; // The default level is weak or eventual, which works only without the key.
         headers.delete("Idempotency-Key");
         continue;
       }
       if (response.status < 500 && ![408, 429].includes(response.status) && problem.outcome !== "unknown") {
-        // Only these statuses come from the data. The others say nothing about an earlier attempt.
-        if (mayBeApplied && !(isProblem && [404, 409, 410, 412].includes(response.status))) {
+        // Only these statuses come from the data, and only with a key do they cover the earlier attempts.
+        const isFromData = isProblem && [404, 409, 410, 412].includes(response.status);
+        if (!isRead && mayBeApplied && !(isFromData && (hasKey || !isWrite))) {
           throw new KvError("outcome-unknown", `Outcome unknown: a retry was rejected. ${problem.detail}`);
         }
         throw new KvError(problem.code, problem.detail);

@@ -1,26 +1,31 @@
-"""The examples' request functions keep a weak write weak, and never repeat an increment that may have been applied."""
+"""The examples' request functions keep a weak write weak, apply a write once, and never deny one that was applied."""
 
 from __future__ import annotations
 
+import json
+import re
 import socket
 import subprocess
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import kvstore
 from tests.support.cluster_harness import ClusterHarness, clean_environment
-from tests.support.relay import Relay, http_error
+from tests.support.http_client import Client
+from tests.support.relay import Relay, http_error, is_write
 from tests.support.repository import ROOT
 from tests.support.requirements import require_program
 from tests.support.tiers import extended
 
 JAVASCRIPT_MAIN = """
 const session = {};
+const headers = JSON.parse(process.env.HEADERS ?? "{}");
 const signal = process.env.ONE_ATTEMPT && AbortSignal.abort();
 for (const line of process.argv.slice(2)) {
-  console.log(String(await request(...line.split(" "), { session, signal }).catch((error) => error.code)));
+  console.log(String(await request(...line.split(" "), { headers, session, signal }).catch((error) => error.code)));
 }
 """
 GO_MAIN = """
@@ -37,13 +42,15 @@ func (c oneAttempt) Err() error {
 
 func main() {
 	client, session := &Client{Nodes: strings.Split(os.Getenv("KVSTORE_ENDPOINTS"), ",")}, "new"
+	var headers map[string]string
+	_ = json.Unmarshal([]byte(os.Getenv("HEADERS")), &headers)
 	for _, line := range os.Args[1:] {
 		method, path, _ := strings.Cut(line, " ")
 		ctx, cancel := context.WithCancel(context.Background())
 		if os.Getenv("ONE_ATTEMPT") != "" {
 			ctx = oneAttempt{ctx, cancel}
 		}
-		body, err := client.Do(ctx, Request{Method: method, Path: path, Session: &session})
+		body, err := client.Do(ctx, Request{Method: method, Path: path, Headers: headers, Session: &session})
 		if err != nil {
 			body = []byte(err.(*Problem).Code)
 		}
@@ -117,3 +124,31 @@ def test_weak_put_whose_response_was_lost_is_repeated(send: Send, node: str, tmp
         written, count = send([relay.address, node], *lines)
     assert '"consistency":"weak"' in written
     assert count == '{"count":1}'
+
+
+def problem(status: int, **fields: str) -> bytes:
+    response = http_error(status, json.dumps({"detail": "Refused.", **fields}))
+    return response.replace(b"\r\n", b"\r\nContent-Type: application/problem+json\r\n", 1)
+
+
+@pytest.mark.parametrize("line", ["PUT /v1/kv/resent", "DELETE /v1/kv/resent", "POST /v1/incr/resent/count"])
+@pytest.mark.parametrize(("status", "code"), [(503, "overloaded"), (401, "unauthenticated")])
+def test_refusal_of_a_resent_write_does_not_deny_it(send: Send, node: str, line: str, status: int, code: str) -> None:
+    with Relay(node) as relay:  # The read leaves an open connection, on which Go resends the write.
+        relay.fail_after(is_write, then=problem(status, code=code, outcome="not-applied"))
+        assert send([relay.address], "GET /v1/count", line, ONE_ATTEMPT="1")[1] == "outcome-unknown"
+
+
+@pytest.mark.parametrize("path", ["/v1/incr/{}?consistency=weak", "/v1/incr/carts/{}", "/v1/append/carts/{}"])
+def test_copy_of_a_weak_change_gets_the_first_result(send: Send, node: str, tmp_path: Path, path: str) -> None:
+    with Relay(node) as relay:
+        (first,) = send([relay.address], f"POST {path.format(tmp_path.name)}")
+    target = re.findall(r"POST (\S+)", relay.from_clients.decode())[-1]
+    with closing(Client(node.removeprefix("http://"))) as client:
+        copy = client.call("POST", target)
+    assert (copy.headers["idempotent-replayed"], copy.json()) == ("true", json.loads(first))
+
+
+def test_idempotency_key_of_the_caller_is_kept(send: Send, node: str, tmp_path: Path) -> None:
+    line, headers = f"POST /v1/incr/carts/{tmp_path.name}", json.dumps({"Idempotency-Key": str(tmp_path)})
+    assert [json.loads(body)["value"] for body in send([node], line, line, HEADERS=headers)] == [1, 1]

@@ -61,6 +61,16 @@ export class Problem extends Error {
   }
 }
 
+/** How far the cluster's clock is ahead of the browser's, according to the last response. */
+let clockOffsetMs = 0;
+
+/** Return a version 7 UUID. It has the cluster's time, because a node refuses one from a wrong clock. */
+export function uuid7() {
+  const time = Math.max(0, Date.now() + clockOffsetMs).toString(16).padStart(12, "0");
+  const random = Array.from(crypto.getRandomValues(new Uint8Array(18)), (byte) => (byte & 15).toString(16)).join("");
+  return `${time.slice(0, 8)}-${time.slice(8)}-7${random.slice(0, 3)}-8${random.slice(3, 6)}-${random.slice(6)}`;
+}
+
 /** Return the headers that every request of the console has. */
 export function requestHeaders() {
   const headers = { "X-Requested-With": "console" }; // Prevents the browser's own password dialog.
@@ -80,6 +90,7 @@ export async function send(method, path, query = {}, body = undefined, cancel = 
   const response = await fetchWithinRate(url, options).catch(() => {
     throw new Problem(0, `Connection failed: no response from ${location.host}. Try the console on another node.`);
   });
+  if (response.headers.has("KV-Time")) clockOffsetMs = Number(response.headers.get("KV-Time")) - Date.now();
   if (response.status !== 401) return response;
   signOutDelay.then(() => secret === token.get() && dispatchEvent(new Event("unauthenticated")));
   throw new Problem(401, "Authentication required: sign in with a valid token.");

@@ -1,6 +1,6 @@
 // Sends the requests of the consistency page, and says what became of each.
 
-import { readJson, send, timeout } from "./api.js";
+import { readJson, readProblem, send, timeout, uuid7 } from "./api.js";
 import { literal, p } from "./dom.js";
 
 const SHOWN_BYTES_MAX = 200;
@@ -27,9 +27,16 @@ export class Session {
 export async function attempt(method, key, query, value, session) {
   const path = `/v1/kv/${encodeURIComponent(key)}`;
   let startedAt, receipt, result;
-  const sendWith = (headers) => {
+  const sendOnce = (more, headers) => {
     startedAt = performance.now();
-    return send(method, path, { ...query, timeout }, method === "PUT" ? value : undefined, undefined, headers);
+    return send(method, path, { ...query, ...more, timeout }, method === "PUT" ? value : undefined, undefined, headers);
+  };
+  // A browser may resend a write by itself. A UUID keeps a strong one from being applied twice, and adds no latency.
+  const sendWith = async (headers) => {
+    if (method === "GET" || ["weak", "eventual"].includes(query.consistency)) return sendOnce({}, headers);
+    const response = await sendOnce({ idempotency: "logged" }, { ...headers, "Idempotency-Key": uuid7() });
+    const isWeakByDefault = response.status === 400 && (await readProblem(response.clone())).parameter === "idempotency";
+    return isWeakByDefault ? sendOnce({}, headers) : response;
   };
   try {
     const response = await (session ? session.run(sendWith) : sendWith({}));

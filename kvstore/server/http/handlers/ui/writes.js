@@ -15,13 +15,17 @@ const newIdempotencyKey = () => `console-${crypto.getRandomValues(new Uint32Arra
  * If the node cannot record the idempotency key, as on a full disk, the write is sent without it.
  */
 export async function writeOnce(method, path, parameters, body = undefined, idempotencyKey = newIdempotencyKey()) {
-  const query = { ...parameters, consistency: "strong", timeout };
   try {
-    return await write(method, path, { ...query, idempotency: "auto" }, body, { "Idempotency-Key": idempotencyKey });
+    return await writeRecorded(method, path, parameters, body, idempotencyKey);
   } catch (problem) {
     if (problem.fields.parameter !== "idempotency") throw problem;
-    return write(method, path, query, body);
+    return write(method, path, { ...parameters, consistency: "strong", timeout }, body);
   }
+}
+
+function writeRecorded(method, path, parameters, body, idempotencyKey) {
+  const query = { ...parameters, consistency: "strong", timeout, idempotency: "auto" };
+  return write(method, path, query, body, { "Idempotency-Key": idempotencyKey });
 }
 
 /**
@@ -55,8 +59,9 @@ export class ConditionalWriter {
     const body = JSON.stringify({ operations: [conditional] });
     const first = this.#unresolved.get(body) ?? { idempotencyKey: newIdempotencyKey(), sentAtMs: Date.now() };
     try {
-      await writeOnce("POST", "/v1/txn", {}, body, first.idempotencyKey).catch((problem) => {
-        if (operation.op !== "delete" || problem.fields.code !== "disk-full") throw problem;
+      await writeRecorded("POST", "/v1/txn", {}, body, first.idempotencyKey).catch((problem) => {
+        const cannotRecord = problem.fields.code === "disk-full" || problem.fields.parameter === "idempotency";
+        if (operation.op !== "delete" || !cannotRecord) throw problem;
         first.isUnrecorded = true;
         return deleteUnrecorded(conditional);
       });
