@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from typing import Self
+from typing import Any, Self
 
 from kvstore.api.failures.outages import OUTAGES
 from kvstore.backends.store import CallOptions, Store, StoreOpener
@@ -17,7 +19,9 @@ from kvstore.client.locks.lease_renewer import RENEW_AFTER, RETRY_AFTER
 from kvstore.client.registered_key import RegisteredKey
 from kvstore.errors import BadRequest, KvstoreError
 from kvstore.process.forks import this_process
+from kvstore.process.pickling import not_picklable, recreated
 from kvstore.process.redaction import redact_key, redact_message
+from kvstore.process.start_methods import is_pool_process, is_repeating_imports
 from kvstore.process.unpatched import monotonic
 from kvstore.scheduling import timers
 from kvstore.scheduling.cleanups import Attempt
@@ -66,6 +70,19 @@ class AsyncRegistration:
         self._task: asyncio.Task[None] | None = None
         self._key = RegisteredKey(put)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._recreated_by(self._open_store)
+
+    def _recreated_by(self, client_method: Callable[..., Any]) -> tuple[Any, ...]:
+        """Pickle the settings of a registration that is not running, so that another process can start it."""
+        if self._is_renewing:
+            raise not_picklable(
+                f"the registration of {self.key!r} while this process renews it",
+                "Pass its key, or pass a new object from register() to start it there.",
+            )
+        put = self._put
+        return recreated(client_method, "register", put.key, put.value, ttl=self._ttl_s, content_type=put.content_type)
+
     @property
     def is_registered(self) -> bool:
         """True if the last renewal found this registration's key or wrote it again, and the TTL has not ended since."""
@@ -79,6 +96,9 @@ class AsyncRegistration:
     async def start(self) -> None:
         """Write the key, replacing any existing value, and renew it in the background until `close()`.
 
+        In an import that `multiprocessing` repeats, this method writes nothing. A worker that belongs to no pool then
+        registers the key after its imports.
+
         Raises:
             RuntimeError: The registration has already started.
             KvstoreError: The key could not be written, as for `put()`.
@@ -90,6 +110,9 @@ class AsyncRegistration:
         self._process = this_process()
         self._task = None
         self._key = RegisteredKey(self._put)
+        if is_repeating_imports():
+            self._task = start_background_task(self._register_outside_pools(), "renew a registration")
+            return
         # A cancelled request may still be applied, so the write must end before the key can be deleted reliably.
         first_write = self._first_write = start_background_task(self._write_first(self._key), "register a key")
         first_write.add_done_callback(ignore_error)
@@ -183,6 +206,14 @@ class AsyncRegistration:
         await key.create(store)
         return store
 
+    async def _register_outside_pools(self) -> None:
+        """Leave the key to the parent, unless this process turns out to run a program of its own."""
+        if not await is_pool_process(timers.sleep):
+            store = await self._open_store()
+            with suppress(KvstoreError):  # The renewals try again, and log the error.
+                await self._key.create(store)
+            await self._keep_alive(store)
+
     async def _keep_alive(self, store: Store) -> None:
         interval_s = self._ttl_s * RENEW_AFTER
         options = CallOptions("strong", timeout_s=min(store.timeout_s, max(2 * interval_s, 2 * TTL_S_MIN)))
@@ -223,6 +254,9 @@ class Registration:
         self.key = registration.key
         """The key that exists for as long as this process keeps renewing it."""
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._registration._recreated_by(self._run)
+
     @property
     def is_registered(self) -> bool:
         """True if the last renewal found this registration's key or wrote it again, and the TTL has not ended since."""
@@ -230,6 +264,9 @@ class Registration:
 
     def start(self) -> None:
         """Write the key, replacing any existing value, and renew it in the background until `close()`.
+
+        In an import that `multiprocessing` repeats, this method writes nothing. A worker that belongs to no pool then
+        registers the key after its imports.
 
         Raises:
             RuntimeError: The registration has already started.

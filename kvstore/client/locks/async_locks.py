@@ -72,6 +72,7 @@ class AsyncElection(AsyncLeaseHolder):
     """
 
     _DEFAULT_WAIT_S = math.inf
+    _IS_ELECTION = True
     _new_observer: Callable[[str], AsyncObserver]
     """Set by the client, which closes the observers even if they outlive this object."""
 

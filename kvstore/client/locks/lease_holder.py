@@ -16,7 +16,7 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -28,7 +28,9 @@ from kvstore.client.client_loop import ClientLoop, Work
 from kvstore.client.locks.lease_renewer import Clock, LeaseRenewer
 from kvstore.errors import KvstoreError, LockLost
 from kvstore.process.forks import Process, this_process
+from kvstore.process.pickling import not_picklable, recreated
 from kvstore.process.redaction import redact_key, redact_message
+from kvstore.process.start_methods import is_fork_server, is_repeating_imports
 from kvstore.process.unpatched import monotonic
 from kvstore.scheduling import timers
 from kvstore.scheduling.tasks import wait_until_ended
@@ -80,6 +82,7 @@ class AsyncLeaseHolder:
     """
 
     _DEFAULT_WAIT_S = WAIT_S_MAX
+    _IS_ELECTION = False
 
     def __init__(
         self,
@@ -119,6 +122,20 @@ class AsyncLeaseHolder:
         self._body: asyncio.Task[object] | None = None
         self._is_cancelling = False
         self._cancelling_before = 0
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._recreated_by(self._open_store)
+
+    def _recreated_by(self, client_method: Callable[..., Any]) -> tuple[Any, ...]:
+        """Pickle the settings of an object that holds nothing, so that another process can acquire it."""
+        kind = "election" if self._IS_ELECTION else "lock"
+        if (renewer := self._renewer) is not None and not renewer.is_inherited:
+            raise not_picklable(
+                f"the {kind} {self.name!r} while this process holds it",
+                f"Pass `{kind}.fenced` for use as `fence=`, or pass a new object from {kind}() to acquire it there.",
+            )
+        options = {"candidate": self.owner} if self._IS_ELECTION else {"owner": self.owner, "permits": self._permits}
+        return recreated(client_method, kind, self.name, ttl=self._ttl_s, wait=self._wait_s, **options)
 
     @property
     def is_held(self) -> bool:
@@ -222,6 +239,7 @@ class AsyncLeaseHolder:
 
     async def _acquire(self, acquisition: Acquisition) -> None:
         self._refuse_if_in_use(acquisition)
+        self._refuse_in_repeated_import(acquisition)
         lost = self._renewer
         self._current = acquisition
         acquisition.loop = asyncio.get_running_loop()
@@ -264,6 +282,18 @@ class AsyncLeaseHolder:
             f"Lock object already in use: the lock {self.name!r} {problem}. Create a separate lock object for each "
             "thread or task."
         )
+
+    def _refuse_in_repeated_import(self, acquisition: Acquisition) -> None:
+        """Refuse a lease that may outlast the import, because the process would wait for its parent or replace it."""
+        thread = acquisition.caller if isinstance(acquisition.caller, threading.Thread) else threading.current_thread()
+        may_outlast_import = self._IS_ELECTION or not acquisition.is_block
+        if may_outlast_import and is_repeating_imports() and (is_fork_server() or thread is threading.main_thread()):
+            place = "the fork server" if is_fork_server() else "a worker"
+            raise RuntimeError(
+                f"Cannot acquire {self.name!r} while {place} of multiprocessing imports this module again. Move the "
+                'call under `if __name__ == "__main__":` or into a function. A lock that only guards the import may '
+                "be held in a `with` block."
+            )
 
     async def _wait_for_grant(self, store: Store) -> LeaseRenewer:
         """Wait until the lock is granted and most of its lease is known to remain."""

@@ -7,7 +7,7 @@ import weakref
 from collections import deque
 from collections.abc import Generator
 from contextlib import suppress
-from typing import Any, Self
+from typing import Any, NoReturn, Self
 
 from kvstore.backends.arguments import optional, to_seconds
 from kvstore.backends.store import StoreOpener
@@ -15,6 +15,7 @@ from kvstore.client.client_loop import ClientLoop, RunOnLoop
 from kvstore.client.watches.outage import Outage
 from kvstore.errors import KvstoreError, OutcomeUnknown
 from kvstore.process.forks import this_process
+from kvstore.process.pickling import not_picklable
 from kvstore.scheduling import timers
 from kvstore.scheduling.tasks import (
     cancel_from_anywhere,
@@ -86,6 +87,9 @@ class AsyncObserver:
         self._client_loop = client_loop
         self._is_closed = False
         weakref.finalize(self, self._receiver.stop).atexit = False
+
+    def __reduce__(self) -> NoReturn:
+        raise not_picklable("an observer", "Pass the client, and call election() and observe() there.")
 
     @property
     def is_connected(self) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import threading
 from functools import partial
-from typing import Self
+from typing import Any, Self
 
 from kvstore.client.client_loop import RunOnLoop
 from kvstore.client.locks.async_locks import AsyncElection, AsyncLock
@@ -33,6 +33,9 @@ class LeaseHolder:
         self._holder = holder
         self.name = holder.name
         """The name of the lock or the election."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._holder._recreated_by(self._run)
 
     @property
     def is_held(self) -> bool:

@@ -29,8 +29,11 @@ log = logging.getLogger("kvstore.client")
 class ChangeQueue:
     """Passes changes to a function, one at a time and in order."""
 
-    def __init__(self, on_change: OnChange) -> None:
+    def __init__(self, on_change: OnChange, is_held: Callable[[], bool] = bool) -> None:
+        """Create an empty queue. While `is_held` returns True, it makes only the initial calls, and keeps the rest."""
         self._on_change: OnChange | None = on_change
+        self._is_held = is_held
+        self._has_initial_calls = False
         self._changes: deque[Change] = deque()
         self._merge_above = BACKLOG_MAX
         self._added = asyncio.Event()
@@ -46,6 +49,13 @@ class ChangeQueue:
         self._changes += changes
         if len(self._changes) > self._merge_above:
             self._merge()
+        self.wake()
+
+    def add_initial(self, changes: Iterable[Change]) -> None:
+        self._has_initial_calls = True
+        self.add(changes)
+
+    def wake(self) -> None:
         self._added.set()
 
     def add_after_fork(self, changes: Iterable[Change]) -> None:
@@ -75,13 +85,15 @@ class ChangeQueue:
         task = asyncio.current_task()
         assert task is not None
         while self._on_change is not None and not task.cancelling():
-            self._is_calling = bool(self._changes)
+            self._is_calling = bool(self._changes) and (self._has_initial_calls or not self._is_held())
             if self._is_calling:
                 with suppress(asyncio.CancelledError):  # The function may have awaited another task that was cancelled.
                     await self._call(self._changes.popleft())
                 await asyncio.sleep(0)
             else:
-                self._merge_above = BACKLOG_MAX
+                self._has_initial_calls = False
+                if not self._changes:
+                    self._merge_above = BACKLOG_MAX
                 self._added.clear()
                 await self._added.wait()
 

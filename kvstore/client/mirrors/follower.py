@@ -37,6 +37,7 @@ from kvstore.process.redaction import redact_key
 from kvstore.process.unpatched import boot_time
 from kvstore.scheduling import timers
 from kvstore.scheduling.tasks import (
+    call_on_loop,
     cancel_from_anywhere,
     running_loop,
     start_background_task,
@@ -59,6 +60,8 @@ class _Tasks(NamedTuple):
     """Writes the cache file."""
     deliver: asyncio.Task[None] | None
     """Calls the on_change function."""
+    release: asyncio.Task[None] | None
+    """Finds out whether the calls that a repeated import has held back may begin."""
     poll_erasures: asyncio.Task[None]
 
 
@@ -80,7 +83,9 @@ class Follower:
         self._owes_initial_calls = self._reports_initial_keys
         self._open_store = open_store
         self.settings = settings
-        self._changes = None if on_change is None else ChangeQueue(on_change)
+        self._is_repeated = on_change is not None and forks.hold_calls_of_repeated_import()
+        is_held = (lambda: forks.resumes_at_first_use) if self._is_repeated else bool
+        self._changes = None if on_change is None else ChangeQueue(on_change, is_held)
         self._client_loop = client_loop
         self.now_s = now_s
         self.state = MirrorState(settings, now_s)
@@ -136,13 +141,15 @@ class Follower:
         self._outage = Outage(self.settings.prefix, None)
         follow = start_background_task(self._follow(), "kvstore mirror watch")
         follow.add_done_callback(self._note_end)
-        save = deliver = None
+        save = deliver = release = None
         if (cache := self._persistence.cache) is not None:
             save = start_background_task(cache.run(self._persistence.stamped_values), "kvstore mirror cache")
         if (changes := self._changes) is not None and not is_uwsgi_master():  # Its workers inherit the calls.
             deliver = start_background_task(changes.deliver(), "kvstore mirror on_change")
+        if self._is_repeated:
+            release = start_background_task(forks.release_calls_outside_pools(), "kvstore mirror release")
         poll_erasures = start_background_task(self._poll_erasures(), "kvstore mirror erasures")
-        self._tasks = _Tasks(follow, save, deliver, poll_erasures)
+        self._tasks = _Tasks(follow, save, deliver, release, poll_erasures)
         if self.state.is_closed:  # Another thread has closed the mirror before it could see the tasks.
             self._cancel_tasks()
 
@@ -163,6 +170,10 @@ class Follower:
         if self._changes is not None:
             self._changes.is_forking = is_in_on_change
 
+    def release_calls(self) -> None:
+        if (tasks := self._tasks) is not None and self._changes is not None and self.is_running:
+            call_on_loop(tasks.follow.get_loop(), self._changes.wake)
+
     def check_at_next_read(self) -> None:
         self.state.stop_fast_reads()
 
@@ -172,6 +183,10 @@ class Follower:
         if self.state.has_unshared_changes:
             self._persistence.share()
         if self.state.readable_until_s == -inf and self.is_running and not self.state.is_starting:
+            self._allow_fast_reads()
+
+    def _allow_fast_reads(self) -> None:
+        if not forks.resumes_at_first_use:  # A fast read would not count as that use.
             self.state.allow_fast_reads(self.state.current_at_s)
 
     def _take_over_after_fork(self) -> None:
@@ -258,7 +273,7 @@ class Follower:
         if self._changes is not None and self._owes_initial_calls:
             with forks.GUARD:
                 self._owes_initial_calls = False
-                self._changes.add((key, None, self.state.values[key]) for key in sorted(self.state.values))
+                self._changes.add_initial((key, None, self.state.values[key]) for key in sorted(self.state.values))
 
     async def _wait_until_ready(self) -> None:
         """Apply the timeout to each page of the listing, and then to the first check."""
@@ -411,7 +426,7 @@ class Follower:
                 self._on_ready()
         self._queue_initial_calls()
         self._persistence.note_check()
-        self.state.allow_fast_reads(self.state.current_at_s)
+        self._allow_fast_reads()
         _wake(waiters, is_current=True)
 
     def report(self, changes: list[Change]) -> None:

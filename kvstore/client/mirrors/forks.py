@@ -11,7 +11,9 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 from kvstore.client.mirrors import callbacks
+from kvstore.process.start_methods import is_pool_process, is_repeating_imports
 from kvstore.process.unpatched import NativeRLock, monotonic, unpatched
+from kvstore.scheduling import timers
 from kvstore.scheduling.threads import is_uwsgi_master
 
 RESUME_AFTER_S = 1.0
@@ -22,7 +24,10 @@ _SPAWNING_MODULES = frozenset({"subprocess", "gevent.subprocess"})
 _MULTIPROCESSING_FORKERS = frozenset({"multiprocessing.popen_fork", "multiprocessing.forkserver"})
 
 resumes_at_first_use = False
-"""True in a child of `multiprocessing` that has not used kvstore yet. Callers of note_use() may check it first."""
+"""True in a child of `multiprocessing` that has not used kvstore, apart from the imports that it has repeated.
+
+Callers of note_use() may check it first.
+"""
 
 
 class Forkable(Protocol):
@@ -30,6 +35,8 @@ class Forkable(Protocol):
     def has_pending_calls(self) -> bool: ...
 
     def check_at_next_read(self) -> None: ...
+
+    def release_calls(self) -> None: ...
 
     def prepare_for_fork(self, *, is_in_on_change: bool = False) -> None: ...
 
@@ -61,11 +68,29 @@ def _registered() -> list[Forkable]:
     return [mirror for reference in _mirrors.keyrefs() if (mirror := reference()) is not None]
 
 
+def hold_calls_of_repeated_import() -> bool:
+    """Return True if `multiprocessing` is repeating an import. The `on_change` of a new mirror then waits for a use."""
+    global resumes_at_first_use  # noqa: PLW0603 - see note_use()
+    if not is_repeating_imports():
+        return False
+    resumes_at_first_use = True
+    _check_at_next_read()
+    return True
+
+
+async def release_calls_outside_pools() -> None:
+    """Stop waiting for a use if this process turns out to run a program of its own, as a worker of uvicorn does."""
+    if not await is_pool_process(timers.sleep):
+        note_use()
+
+
 def note_use() -> None:
     """Resume the calls of `on_change` in a child of `multiprocessing`, because it has used a client or a mirror."""
     global resumes_at_first_use  # noqa: PLW0603 - a plain variable is the cheapest check for each call of a client
-    if resumes_at_first_use:
+    if resumes_at_first_use and not is_repeating_imports():
         resumes_at_first_use = False
+        for mirror in _registered():
+            mirror.release_calls()
         _resume()
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from math import inf
-from typing import Any, Protocol, TypeVar, overload
+from typing import Any, NoReturn, Protocol, TypeVar, overload
 
 from kvstore.client.mirrors import forks
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.fallbacks import INVALID, decode_setting, earlier_values, restore_earlier_values
 from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.state import MirrorState
+from kvstore.process.pickling import not_picklable
 from kvstore.values import ANY_JSON, Decoded
 from kvstore.values.json_types import TYPE_CLASSES, is_type, require_decodable, type_and_default
 
@@ -208,6 +209,9 @@ class MirrorReads(_Lookups):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._follower.settings.prefix!r}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise not_picklable("a mirror", "Pass `mirror.snapshot()`, or pass the client and call mirror() there.")
 
     def snapshot(self) -> MirrorSnapshot:
         """Return the current state, for several reads that must agree. Calls share it until the mirror changes.

@@ -542,6 +542,7 @@ class Client(SyncManyKeys):
             raise RuntimeError(
                 "The client was entered with `async with`. Await the methods of the AsyncClient that it returned."
             )
+        mirror_forks.note_use()
         return self._background.run(work)
 
 

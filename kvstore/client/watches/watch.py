@@ -8,7 +8,7 @@ import weakref
 from collections import deque
 from collections.abc import Generator, Sequence
 from contextlib import suppress
-from typing import Any, Self, cast
+from typing import Any, NoReturn, Self, cast
 
 from kvstore.backends.arguments import optional, to_seconds
 from kvstore.backends.events import Event
@@ -16,6 +16,7 @@ from kvstore.client.client_loop import ClientLoop, RunOnLoop
 from kvstore.client.watches.read_ahead import ReadAhead
 from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.errors import OutcomeUnknown
+from kvstore.process.pickling import not_picklable
 from kvstore.scheduling import timers
 from kvstore.scheduling.tasks import wait_until_ended
 from kvstore.values import Duration
@@ -46,6 +47,9 @@ class AsyncWatch[Change_co: Event = Event, Existing_co: Event = Event]:
         """True once `ready` cannot contain events of the initial state any more."""
         self.is_closed = False
         """True once the watch has been closed or has failed."""
+
+    def __reduce__(self) -> NoReturn:
+        raise not_picklable("a watch", "Pass its events, or pass the client and call watch() there.")
 
     @property
     def is_connected(self) -> bool:

@@ -17,6 +17,7 @@ import pytest
 import kvstore
 from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.ports import PortBlock
+from tests.support.start_methods import START_METHODS
 from tests.support.tiers import quick_first
 
 HOSTED = Path(__file__).with_name("hosted")
@@ -77,8 +78,7 @@ HOSTS = {
         for preload in ("", " --preload")
     },
     "Celery prefork": celery,
-    "multiprocessing fork": partial(pool, "fork"),
-    "multiprocessing spawn": partial(pool, "spawn"),
+    **{f"multiprocessing {method}": partial(pool, method) for method in START_METHODS},
     "gevent": partial(pool, "gevent"),
     "eventlet": partial(pool, "eventlet"),
 }

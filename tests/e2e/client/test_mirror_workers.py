@@ -20,6 +20,7 @@ from tests.e2e.client.test_host_programs import HOSTED, process_tree
 from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.ports import PortBlock
 from tests.support.relay import Relay
+from tests.support.start_methods import START_METHODS
 from tests.support.tiers import quick_first
 
 UWSGI = "pyuwsgi --http-socket 127.0.0.1:{port} --processes=2 --module=flag_worker --need-app"
@@ -32,7 +33,7 @@ SERVERS = {
 OTHER_HOSTS = {
     "uWSGI without master": UWSGI,
     "Celery": "celery --app=flag_worker worker --pool=prefork --concurrency=2 --without-mingle",
-    "multiprocessing": "python -m flag_worker",
+    **{f"multiprocessing {method}": f"python -m flag_worker {method}" for method in START_METHODS},
 }
 SITUATIONS = [
     "killed_worker",
@@ -89,6 +90,8 @@ def test_idle_workers_get_changes_and_their_successors_do_not_go_back(
     name: str, node: str, ports: PortBlock, tmp_path: Path
 ) -> None:
     def workers() -> set[int]:
+        if "multiprocessing" in name:  # It has helper processes too.
+            return {int(path.name.removeprefix("worker-")) for path in tmp_path.glob("worker-*")}
         return {each.pid for each in host.children()} | ({host.pid} if "without master" in name else set())
 
     def calls(pid: int) -> list[str]:

@@ -24,6 +24,11 @@ elif "celery" in sys.modules:
     app = celery.Celery(broker="memory://")
 
 
+def use_client():
+    client.exists("app/flag")
+    Path(f"worker-{os.getpid()}").touch()
+
+
 def application(environ, start_response):
     body = flags["app/flag"].value
     start_response("200 OK", [("Content-Length", str(len(body)))])
@@ -34,5 +39,5 @@ if __name__ == "__main__":
     import multiprocessing
     import signal
 
-    with multiprocessing.get_context("fork").Pool(2, initializer=client.exists, initargs=["app/flag"]):
+    with multiprocessing.get_context(sys.argv[1]).Pool(2, initializer=use_client):
         signal.pause()

@@ -19,7 +19,7 @@ if __name__ == "__main__":
         run_all = pool.Pool().imap
     import application
 
-    if kind in ("fork", "spawn"):
+    if kind in ("fork", "forkserver", "spawn"):
         import multiprocessing
 
         run_all = multiprocessing.get_context(kind).Pool(2).map
