@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import shutil
 import tempfile
@@ -9,7 +10,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from kvstore.api.isolation import VARIABLE, state
+from kvstore.api.isolation import STATE_FILE_VARIABLE, STORE_VARIABLES, VARIABLE, state
+from kvstore.integrations.fork_server import restart_on_changed_variables
 from kvstore.process.forks import this_process
 
 ENDPOINTS = "KVSTORE_ENDPOINTS"
@@ -32,6 +34,13 @@ class IsolatedEnvironment:
         self._temporary_addresses = {self._address}
         self._user_variables: dict[str, str] | None = None
         self._outer_address = state.address  # It is set if an isolated test runs pytest in its own process.
+        self._state_file = self._directory / "state"
+        self._outer_state_file = os.environ.get(STATE_FILE_VARIABLE)
+        self._user_values: set[str] = set()
+        self._earlier_workers = set(multiprocessing.active_children())
+        """The processes that cannot learn of the isolation, because they lack the path of the state file."""
+        os.environ[STATE_FILE_VARIABLE] = str(self._state_file)
+        restart_on_changed_variables()
 
     @property
     def is_isolated(self) -> bool:
@@ -45,10 +54,11 @@ class IsolatedEnvironment:
         """
         if is_isolated and self._user_variables is None:
             self._user_variables = _variables()
-            _point_at(self._address)
+            self._point_at(self._address)
         elif not is_isolated and self._user_variables is not None:
             _replace_variables(self._user_variables | self._changes())
             self._user_variables, state.address = None, self._outer_address
+            self._write_state_file()
 
     @contextmanager
     def importing(self) -> Iterator[None]:
@@ -60,30 +70,53 @@ class IsolatedEnvironment:
         finally:
             state.is_importing = was_importing
             self._user_variables = (self._user_variables or {}) | self._changes()
-            _point_at(self._address)
+            self._point_at(self._address)
 
     @contextmanager
     def using(self, address: str) -> Iterator[None]:
         """Replace all KVSTORE_* variables with the address of one test's store."""
+        if workers := self._earlier_workers.intersection(multiprocessing.active_children()):
+            raise RuntimeError(
+                f"Cannot isolate this test: the processes {', '.join(sorted(each.name for each in workers))} of "
+                "multiprocessing started before the isolation, and would use your real store. Start them in a "
+                "fixture, or set `usefixtures = kvstore_file` in pytest.ini."
+            )
         self.set_isolated(True)
         variables, previous_address = _variables(), state.address
         self._temporary_addresses.add(address)
-        _point_at(address)
+        self._point_at(address)
         try:
             yield
         finally:
             _replace_variables(variables)
             state.address = previous_address
+            self._write_state_file()
 
     def forget_test_store(self) -> None:
         """Replace the address of a finished test's store, which `monkeypatch` restores if it is torn down last."""
         if self.is_isolated and os.environ.get(ENDPOINTS) in self._temporary_addresses:
             os.environ[ENDPOINTS] = self._address
 
+    def restore_outer_run(self) -> None:
+        """Have new workers follow the isolated test that has run pytest in its own process, if there is one."""
+        if self._outer_address is not None and self._outer_state_file is not None:
+            os.environ[STATE_FILE_VARIABLE] = self._outer_state_file
+
     def remove_store(self) -> None:
         """Delete the store's files, unless this process is a forked child of their owner."""
         if self._owner.is_current():
             shutil.rmtree(self._directory, ignore_errors=True)
+
+    def _point_at(self, address: str) -> None:
+        state.address = address
+        _replace_variables({ENDPOINTS: address, VARIABLE: address})
+        self._write_state_file()
+
+    def _write_state_file(self) -> None:
+        self._user_values.update(filter(None, map((self._user_variables or {}).get, STORE_VARIABLES)))
+        new = self._state_file.with_suffix(".new")
+        new.write_bytes(os.fsencode("\0".join([str(os.getpid()), state.address or "", *self._user_values])))
+        new.replace(self._state_file)
 
     def _changes(self) -> dict[str, str]:
         return {name: value for name, value in _variables().items() if value not in self._temporary_addresses}
@@ -91,11 +124,6 @@ class IsolatedEnvironment:
 
 def _variables() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if name.startswith("KVSTORE_") or name == VARIABLE}
-
-
-def _point_at(address: str) -> None:
-    state.address = address
-    _replace_variables({ENDPOINTS: address, VARIABLE: address})
 
 
 def _replace_variables(variables: Mapping[str, str]) -> None:

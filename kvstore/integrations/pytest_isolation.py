@@ -85,6 +85,7 @@ class Isolation:
         is_pytest = program.stem in ("pytest", "py") or program.parts[-2:] == ("pytest", "__main__.py")
         if self.environment.is_isolated and not is_pytest and not hasattr(config, "workerinput"):
             self.environment.set_isolated(False)
+            self.environment.restore_outer_run()
             atexit.register(self.environment.set_isolated, True)
 
     def _importing(self, is_isolated: bool) -> AbstractContextManager[None]:

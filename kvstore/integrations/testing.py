@@ -16,6 +16,7 @@ from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
 from kvstore.client.sync.background_loop import BackgroundLoop
 from kvstore.client.sync.client import Client
+from kvstore.integrations.fork_server import restart_on_changed_variables
 from kvstore.process.platforms import IS_POSIX
 from kvstore.scheduling.shutdown import ShutdownGuard
 from kvstore.storage.file_modes import make_private_directory
@@ -40,6 +41,7 @@ class TemporaryStore:
         self._cleanup = ExitStack()
 
     def __enter__(self) -> Self:
+        restart_on_changed_variables()  # The caller may put the address into KVSTORE_ENDPOINTS.
         make_private_directory(self.directory)
         with ExitStack() as cleanup:
             self.address = self._create(cleanup)

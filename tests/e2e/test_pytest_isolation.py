@@ -12,7 +12,8 @@ import pytest
 import kvstore
 from tests.support.cluster_harness import clean_environment
 from tests.support.repository import ROOT
-from tests.support.tiers import extended
+from tests.support.start_methods import START_METHODS
+from tests.support.tiers import extended, quick_first
 
 (PYTEST_EXTRA,) = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["pytest"]
 REQUIREMENTS = {
@@ -155,6 +156,82 @@ def test_file(request):
 def test_neither():
     visit("real")
 """
+WORKERS = """
+import multiprocessing, os
+from concurrent.futures import ProcessPoolExecutor
+from django.conf import settings
+from django.core.cache import cache
+from application import visit
+from kvstore.integrations.testing import TemporaryFileStore
+
+os.environ["KVSTORE_ENDPOINTS"] = "file:real.db"  # as load_dotenv(override=True) does, again in a new worker
+settings.configure(
+    CACHES={"default": {"BACKEND": "kvstore.integrations.django.KvstoreCache", "LOCATION": "file:real.db"}}
+)
+context = multiprocessing.get_context("START_METHOD")
+early, late = ProcessPoolExecutor(1, context), ProcessPoolExecutor(1, context)
+
+def visit_and_cache(place):
+    visit(place)
+    cache.set(place, 1)
+
+def in_new_pool(function, place):
+    with context.Pool(1) as pool:
+        pool.apply(function, [place])
+
+def test_first():
+    early.submit(visit, "real-first").result()
+
+def test_new_workers(kvstore_file):
+    in_new_pool(visit_and_cache, "pool")
+    late.submit(visit_and_cache, "executor").result()
+    (process := context.Process(target=visit_and_cache, args=["process"])).start()
+    process.join()
+    assert kvstore_file.client.count("") == 6
+
+def test_workers_of_earlier_tests(kvstore_file):
+    early.submit(visit_and_cache, "early").result()
+    late.submit(visit_and_cache, "late").result()
+    assert kvstore_file.client.count("") == 4
+
+def test_own_address(kvstore_file, monkeypatch, tmp_path):
+    with TemporaryFileStore(tmp_path) as store:
+        monkeypatch.setenv("KVSTORE_ENDPOINTS", store.address)
+        in_new_pool(visit, "own")
+        assert store.client.exists("own")
+
+def test_last():
+    in_new_pool(visit, "real-last")
+    early.submit(visit, "real-again").result()
+    early.shutdown()
+    late.shutdown()
+"""
+WITHOUT_FIXTURES = """
+import multiprocessing, os
+from application import visit
+from kvstore.integrations.testing import TemporaryFileStore
+
+context = multiprocessing.get_context("forkserver")
+with context.Pool(1) as outer, TemporaryFileStore("temporary/store") as store:
+    outer.apply(visit, ["real"])
+    os.environ["KVSTORE_ENDPOINTS"] = store.address
+    with context.Pool(1) as pool:
+        pool.apply(visit, ["own"])
+"""
+POOL_BEFORE_ISOLATION = """
+import multiprocessing, pytest
+from application import visit
+
+pool = multiprocessing.Pool(1)
+
+def test_refusal(request):
+    with pytest.raises(RuntimeError, match="started before the isolation"):
+        request.getfixturevalue("kvstore_file")
+    pool.terminate()
+
+def test_after_the_pool(kvstore_file):
+    visit("test")
+"""
 UNRELATED = """
 '''>>> 1 + 1
 2
@@ -254,3 +331,26 @@ def test_plugin_does_nothing_in_a_project_that_uses_no_fixture(tmp_path: Path, p
     options = ["-Werror", "--strict-markers", "--strict-config", "--doctest-modules", "package"]
 
     assert run_project(tmp_path, pytest_path, files, "-m", "pytest", *options) == (set(), set())
+
+
+@pytest.mark.parametrize("pytest_path", ["installed"], indirect=True)
+@pytest.mark.parametrize("method", quick_first(1, START_METHODS))
+def test_workers_use_the_store_of_the_running_test(tmp_path: Path, pytest_path: Path, method: str) -> None:
+    files = {"test_workers.py": WORKERS.replace("START_METHOD", method)}
+
+    visited, real_keys = run_project(tmp_path, pytest_path, files, "-m", "pytest")
+
+    assert real_keys == {"real-first", "real-last", "real-again"}
+    assert visited - real_keys == {"pool", "executor", "process", "early", "late", "own"}
+
+
+@pytest.mark.parametrize("pytest_path", ["installed"], indirect=True)
+def test_fork_server_passes_on_the_address_of_a_temporary_store(tmp_path: Path, pytest_path: Path) -> None:
+    assert run_project(tmp_path, pytest_path, {}, "-c", WITHOUT_FIXTURES) == ({"real", "own"}, {"real"})
+
+
+@pytest.mark.parametrize("pytest_path", ["installed"], indirect=True)
+def test_fixture_fails_while_a_worker_from_before_the_isolation_runs(tmp_path: Path, pytest_path: Path) -> None:
+    files = {"test_pool.py": POOL_BEFORE_ISOLATION}
+
+    assert run_project(tmp_path, pytest_path, files, "-m", "pytest") == ({"test"}, set())
