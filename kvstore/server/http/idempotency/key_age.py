@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.api.failures.retry_advice import RETRY_ONLY_IF_HARMLESS
-from kvstore.api.idempotency import generated_keys
+from kvstore.api.idempotency import generated_keys, request_ids
 from kvstore.server.http.idempotency.keys import key_in_header
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
@@ -15,9 +15,12 @@ def require_current(context: RequestContext) -> None:
     replays.py still returns a stored response in place of the error. The error has the cluster's time, with which a
     client whose clock is wrong generates another key for a first attempt.
     """
-    if (created_ms := generated_keys.time_of(key_in_header(context))) is None:
+    key, now_ms = key_in_header(context), context.service.view.cluster_time_ms()
+    created_ms = generated_keys.time_of(key)
+    if context.params.idempotency == request_ids.LOGGED and request_ids.is_uuid7(key):
+        created_ms = min(request_ids.from_uuid7(key, 0).created_ms, now_ms)  # Its client cannot correct the time.
+    if created_ms is None:
         return
-    now_ms = context.service.view.cluster_time_ms()
     if now_ms - created_ms > generated_keys.LIFETIME_MS:
         detail = (
             f"Outcome unknown: the idempotency key is {(now_ms - created_ms) // 1000:,} s old, so the result of an "

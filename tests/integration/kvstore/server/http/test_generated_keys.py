@@ -7,6 +7,7 @@ import pytest
 import kvstore
 from kvstore.api.idempotency import generated_keys, request_ids
 from kvstore.backends.cluster.retries import idempotency_keys
+from tests.support.uuids import logged, uuid7
 
 TXN = {"operations": [{"op": "incr", "key": "n"}]}
 WRITES = {
@@ -45,6 +46,16 @@ async def test_old_request_id_is_refused_where_the_write_needs_a_record(node, na
     refused = await send(node, name, request_ids.to_idempotency_key(1, 0, node.view.cluster_time_ms() - 601_000, 0))
     assert (refused.status, refused.json["forgotten"]) == (504, True)
     assert b"n" not in node.records
+
+
+@pytest.mark.parametrize("name", WRITES)
+async def test_old_uuid_is_refused_on_every_route(node, name):
+    method, path, body = WRITES[name]
+    version = (await node.request("PUT", "/v1/kv/n", data=b"5")).headers["ETag"]
+    refused = await node.request(method, logged(path), headers={"Idempotency-Key": uuid7(-601_000)}, **body)
+    assert (refused.status, refused.json["forgotten"]) == (504, True)
+    assert (await node.request("GET", "/v1/kv/n")).headers["ETag"] == version
+    assert (await node.request(method, logged(path), headers={"Idempotency-Key": uuid7()}, **body)).status == 200
 
 
 @pytest.mark.parametrize("name", WRITES)
