@@ -1,4 +1,4 @@
-"""The console behind nginx and HAProxy while two of three nodes are stopped."""
+"""The console behind nginx and HAProxy: its writes, and its page while two of three nodes are stopped."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from playwright.sync_api import expect
 
 from kvstore.tls.authority import Authority
 from tests.e2e.deploy.production_guide import ADDRESSES
-from tests.e2e.deploy.proxies import running_proxy
-from tests.support.console import card, cluster_with_tokens, create_token, launch_browser, sign_in
+from tests.e2e.deploy.proxies import running_proxy, single_node
+from tests.support.cluster_harness import ClusterHarness
+from tests.support.console import card, click, cluster_with_tokens, create_token, launch_browser, sign_in
 from tests.support.tls_cluster import client_context
 from tests.support.tokens import ROOT_TOKEN
 
@@ -46,3 +47,30 @@ def test_console_shows_the_lost_quorum_on_every_load(proxy: str, survivor: str, 
         for _ in range(10):
             assert page.reload().status == 200
             expect(card(page, "No quorum")).to_be_visible()
+
+
+@pytest.mark.parametrize("scheme", ["https", "http"])
+@pytest.mark.parametrize("proxy", ["nginx", "haproxy"])
+def test_console_writes_but_a_page_of_another_allowed_host_does_not(proxy: str, scheme: str, tmp_path: Path) -> None:
+    authority = Authority(tmp_path / "certs")
+    issued = authority.node("n1")
+    flags = [f"--tls-cert={issued.cert}", f"--tls-key={issued.key}", "--allowed-hosts=kv.test,www.test"]
+    cluster = ClusterHarness(tmp_path / "node", 1, replicas=1, flags=[*flags, "--allow-plaintext"])
+    cluster.tls = client_context(authority.cert)
+    changes = single_node(cluster.http_address("n1"))
+    if scheme == "http":
+        changes |= {" ssl crt /etc/haproxy/kvstore/proxy.pem": "", " ssl;": ";"}
+    with (
+        cluster,
+        running_proxy(proxy, changes, authority, tmp_path) as port,
+        launch_browser() as browser,
+        browser.new_context(ignore_https_errors=True) as context,
+    ):
+        page, url = context.new_page(), f"{scheme}://kv.test:{port}"
+        page.goto(f"{url}/ui#new?prefix=saved")
+        click(page, "Save")
+        expect(page.get_by_role("main")).to_contain_text("The value is empty.")
+        for host in ("www.test", "kv.test"):
+            page.goto(f"{scheme}://{host}:{port}/livez")
+            page.evaluate("url => fetch(url, {method: 'POST', mode: 'no-cors'})", f"{url}/v1/incr/likes")
+        assert page.evaluate("fetch('/v1/kv/likes').then(response => response.text())") == "1"
