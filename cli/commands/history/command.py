@@ -9,6 +9,7 @@ import click
 from kvstore.cli.commands.history.render import read_newest, show_changes, show_diffs, show_json
 from kvstore.cli.common.connect import with_client
 from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.keys.options import refuse_inherited_fence
 from kvstore.cli.common.options import KEY, DashArgumentCommand, option, timed_store_options
 from kvstore.cli.common.terminal.confirmation import confirm, yes_option
 from kvstore.cli.common.terminal.output import show_fields, wants_json
@@ -52,6 +53,7 @@ def history_command(
     recorded only after `kvstore policy set` has turned history on. With --prefix, the command warns if changes may be
     missing.
     """
+    refuse_inherited_fence("A request for history")
     if erase and (limit is not None or since is not None):
         flag = "--limit" if since is None else "--since"
         raise click.UsageError(f"--erase erases all entries, so it cannot take {flag}. Nothing was erased.")

@@ -64,6 +64,7 @@ REFUSED_UNDER_A_LOCK = {
     "usage": "",
     "export": "-",
     "watch": "--initial",
+    "history": "k",
     "rollback": "--prefix k --to 1h --yes",
     "import": "{directory}/in.env",
     "copy": "{directory}/app.db {directory}/copy.db",
@@ -74,7 +75,6 @@ NEED_NO_FENCE = {
     *("lock", "elect", "vote", "policy", "promote", "demote", "replicas"),  # None of these has the value of a key.
     *("backup", "restore"),  # A backup decides no write, and a restore needs a new cluster, which has no lock.
     *("consul", "loadtest", "verify"),  # These serve other programs, or use their own keys.
-    "history",
 }
 
 
