@@ -189,6 +189,16 @@ def test_route_reads_the_headers_among_its_parameters(client: Client, routes: li
     assert unread == []
 
 
+def test_write_without_a_documented_body_refuses_one(client: Client, routes: list[Route]) -> None:
+    body = b'{"prefix": "a"}'
+    statuses = {
+        str(route): client.call(route.method, example_of(route)[0], body, JSON).status
+        for route in routes
+        if route.method != "GET" and "requestBody" not in route.operation
+    }
+    assert {route: status for route, status in statuses.items() if status not in (400, 413)} == {}
+
+
 @pytest.mark.parametrize("name", ["KV-Copy", "KV-Registration", "KV-Renewal", "KV-Trace"])
 def test_flag_with_another_value_than_true_is_refused(client: Client, name: str) -> None:
     assert client.put("flag", b"1", {name: "no"}).json()["parameter"] == name

@@ -29,6 +29,7 @@ from kvstore.cluster.snapshots.service import PAGE_KEYS
 from kvstore.server.auth import restored_tokens, tokens
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.admission.bulk_pacing import BUSY_PAGE_KEYS
+from kvstore.server.http.handlers.admin.membership import EmptyBody
 from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly
 from kvstore.server.http.parsing.media_types import asks_for
 from kvstore.server.http.pipeline.context import RequestContext
@@ -59,9 +60,13 @@ class SnapshotPageBody(Struct, forbid_unknown_fields=True):
     ] = b""
 
 
+async def _require_no_options(context: RequestContext) -> None:
+    await context.read_json(SMALL_BODY_BYTES_MAX, lambda body: decode_strictly(body or b"{}", EmptyBody))
+
+
 async def take(context: RequestContext) -> Response:
     """Handle POST /v1/snapshots: take a snapshot of the whole cluster."""
-    await context.read_body(SMALL_BODY_BYTES_MAX)
+    await _require_no_options(context)
     with _snapshot_errors():
         return json_response(await context.service.cluster.for_snapshots().snapshots.take(), 201)
 
@@ -174,7 +179,7 @@ def _needs_all_replicas(context: RequestContext, part: RestorePart) -> bool:
 
 async def accept_partial(context: RequestContext) -> Response:
     """Handle POST /v1/restore/accept-partial: end an unfinished restore, and serve the data restored so far."""
-    await context.read_body(SMALL_BODY_BYTES_MAX)
+    await _require_no_options(context)
     context.exclude_from_latency()
     try:
         return json_response({"accepted": await context.service.cluster.for_snapshots().restorer.accept_partial()})

@@ -193,6 +193,7 @@ def _describe_replica(
 
 async def repair(context: RequestContext) -> Response:
     """Handle POST /v1/repair: run anti-entropy for one partition now, instead of waiting for the background run."""
+    await context.read_body(0)
     params = context.params
     topology = context.service.view.topology
     if params.partition > (last := topology.partitions - 1):
