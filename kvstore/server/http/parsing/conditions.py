@@ -169,16 +169,6 @@ def queue_ticket_from_headers(headers: Headers) -> int | None:
     return int(text)
 
 
-def reject_conditions(headers: Headers) -> None:
-    """Raise BadRequest if a write of several keys has a conditional header, which such a write cannot honor."""
-    for name in (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH):
-        if name in headers:
-            raise invalid_parameter(
-                name,
-                "conditional headers work only for one key, so nothing was written; use `compare` in a transaction",
-            )
-
-
 def _versions(headers: Headers, name: str) -> ETags | None:
     if name not in headers:
         return None

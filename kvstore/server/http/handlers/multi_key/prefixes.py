@@ -25,7 +25,6 @@ from kvstore.server.http.admission.bulk_pacing import BUSY_STEP_KEYS
 from kvstore.server.http.handlers.multi_key.batch_run import prepare_deletes
 from kvstore.server.http.handlers.multi_key.listing import readable_page
 from kvstore.server.http.idempotency.replication import FirstAttempt, not_replicated, time_left_s
-from kvstore.server.http.parsing.conditions import reject_conditions
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import NEEDS_STRONG
@@ -59,8 +58,6 @@ async def delete(context: RequestContext) -> Response:
         raise invalid_parameter(
             "prefix", "the prefix is empty, so nothing was deleted; to delete every key, add all=true"
         )
-    reject_conditions(context.request.headers)
-    sessions.reject(context)
     prefix = context.params.prefix.encode()
     if context.params.level is not Level.STRONG and context.service.cluster.has_history_under(prefix):
         raise invalid_parameter("consistency", NEEDS_STRONG)
