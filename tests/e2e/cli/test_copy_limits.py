@@ -175,7 +175,7 @@ def test_follower_outlasts_a_refused_policy(cli: Cli, main: Source, target: Sour
 def test_policy_without_settings_is_left_out(cli: Cli, main: Source, target: Source) -> None:
     async def drop_quota_like_an_older_release() -> None:
         async with kvstore.AsyncClient(store := FileStore(main.address.removeprefix("file:"))):
-            await store.history_store(60).set_policy("cache/", NO_POLICY)
+            await store.history_store(60).set_policy("cache/", NO_POLICY, accept_loss=True)
 
     limit(main.writable, keep_versions=5)
     asyncio.run(drop_quota_like_an_older_release())

@@ -35,6 +35,7 @@ def set_policies(address: str, *wanted: Policy) -> None:
                 keep_versions=item.keep_versions,
                 keep_for=item.keep_for,
                 value_bytes_max=item.value_bytes_max,
+                accept_loss=True,
             )
 
 
