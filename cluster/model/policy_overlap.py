@@ -20,10 +20,10 @@ class EndedOverlap(NamedTuple):
     prefix: bytes
     policy: Policy
 
-    @property
-    def has_fixed_count(self) -> bool:
-        """Whether `r` or `w` is a number above 1. Without one, the quorums overlapped only because N was 1 or 2."""
-        return any(isinstance(count, int) and count > 1 for count in (self.policy.r, self.policy.w))
+
+def has_fixed_count(policy: Policy) -> bool:
+    """Return True if `r` or `w` is a number above 1. Any other overlap that ends held only because N was 1 or 2."""
+    return any(isinstance(count, int) and count > 1 for count in (policy.r, policy.w))
 
 
 def ended_overlaps(table: PolicyTable, n_before: int, n_after: int) -> list[EndedOverlap]:
@@ -36,7 +36,7 @@ def ended_overlaps(table: PolicyTable, n_before: int, n_after: int) -> list[Ende
 
 def broken_overlaps(table: PolicyTable, n_before: int, n_after: int) -> list[EndedOverlap]:
     """Return the ended overlaps for which a change of N, a restore or a copy is refused."""
-    return [each for each in ended_overlaps(table, n_before, n_after) if each.has_fixed_count]
+    return [each for each in ended_overlaps(table, n_before, n_after) if has_fixed_count(each.policy)]
 
 
 def describe_overlaps(ended: list[EndedOverlap], n_before: int, n_after: int) -> str:

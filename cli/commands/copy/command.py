@@ -50,6 +50,11 @@ _per_side_credentials = combine_options(
 @option("--check", "--check-only", "only_checks", is_flag=True, help="Only compare FROM and TO, and write nothing.")
 @option("--delete", is_flag=True, help="Delete the keys that exist in TO but not in FROM.")
 @option("--policies", is_flag=True, help="Also copy, compare and delete policies. Needs the admin permission.")
+@click.option(
+    "--accept-loss",
+    is_flag=True,
+    help="With --policies, go ahead even if TO loses history or a setting, or a policy loses its R + W > N.",
+)
 @option(
     "--accept-source",
     metavar="[ID]",
@@ -87,6 +92,7 @@ def copy_command(
     only_checks: bool,
     delete: bool,
     policies: bool,
+    accept_loss: bool,
     accept_source: str | None,
     into_promoted: bool,
     metrics: HostPort | None,
@@ -119,6 +125,8 @@ def copy_command(
     _reject_conflicting_options(
         follow=follow, only_checks=only_checks, delete=delete, into_promoted=into_promoted, metrics=metrics
     )
+    if accept_loss and not policies:
+        raise click.UsageError("--accept-loss needs --policies, because no other copy changes a policy")
     if timeout is None:
         timeout = inf if metrics else DEFAULT_TIMEOUT_S
     credential_files = options.credential_files | {name: file for name, file in files.items() if file}
@@ -137,6 +145,7 @@ def copy_command(
             metrics_address=metrics,
             accepted_source=accept_source,
             with_policies=policies,
+            accepts_loss=accept_loss,
             into_promoted=into_promoted,
             credential_files=credential_files,
         ).run()

@@ -89,6 +89,7 @@ class CopyJob:
         metrics_address: HostPort | None,
         accepted_source: str | None,
         with_policies: bool,
+        accepts_loss: bool,
         into_promoted: bool,
         credential_files: Mapping[str, str],
     ) -> None:
@@ -104,6 +105,7 @@ class CopyJob:
         self.accepted_source = accepted_source
         """The value of --accept-source."""
         self.with_policies = with_policies
+        self.accepts_loss = accepts_loss
         self.into_promoted = into_promoted
         self.credential_files = credential_files
         """The credential files on the command line, which the commands in error messages repeat."""
@@ -262,9 +264,12 @@ class CopyJob:
             with suppress(*PROBE_REJECTIONS):
                 if await source.is_same_as(target):
                     raise click.UsageError(SAME_STORE_MESSAGE)
+        policies = None
+        if self.with_policies:
+            policies = PolicyCopier(source, target, self._report, deletes=self.deletes, accepts_loss=self.accepts_loss)
+            await policies.require_no_loss()
         signals.state.change_status = UNFINISHED_COPY_STATUS
         restored = await self._restore_or_announce_scope(source, target)
-        policies = PolicyCopier(source, target, self._report, deletes=self.deletes) if self.with_policies else None
         with closing(self._open_checkpoint()) as checkpoint:
             copier = Copier(source, target, checkpoint, self._report, deletes=self.deletes, policies=policies)
             if isinstance(source, StoreEndpoint):

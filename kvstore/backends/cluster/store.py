@@ -21,7 +21,7 @@ from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.parsers.addresses import is_behind_proxy, parse_endpoints
 from kvstore.api.parsers.durations import duration_text
-from kvstore.api.paths import BATCH, EXEMPT_POLICIES, HELD_LOCKS, LISTING, WHOAMI, is_generated_key
+from kvstore.api.paths import BATCH, CLUSTER, EXEMPT_POLICIES, HELD_LOCKS, LISTING, WHOAMI, is_generated_key
 from kvstore.api.rules import validation
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.encoding import responses, sessions
@@ -145,6 +145,9 @@ class HttpStore:
         """Return the permissions of the access token, such as `read:app/`."""
         token = await self._nodes.get_json(WHOAMI, timeout_s=self.timeout_s)
         return list(token["allow"])
+
+    async def replica_count(self) -> int:
+        return int((await self._nodes.get_json(CLUSTER, timeout_s=self.timeout_s))["n"])
 
     async def open(self) -> None:
         """Prepare the store for use on the running event loop. Nothing is sent before the first call."""

@@ -22,7 +22,7 @@ from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import BadRequest
 from kvstore.storage.ballot import ballot_of
-from kvstore.tools.backup.chain import chain_entries, in_blocks
+from kvstore.tools.backup.chain import chain_entries, chain_policies, in_blocks
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import FRAME_BYTES, Backup, BackupHeader, BackupWriter
 from kvstore.tools.copy.endpoint import StoreEndpoint
@@ -61,7 +61,11 @@ class BackupSource:
         return total
 
     async def policies(self) -> PolicyTable:
-        return PolicyTable.decode(next((item.value for item in self._internal() if item.key == POLICIES_KEY), None))
+        return chain_policies(self.chain) or PolicyTable()
+
+    async def replica_count(self) -> int:
+        """Return the N of the cluster that the backup was taken from, or 0 if the backup does not record one."""
+        return self.chain[-1].header.n
 
     @property
     def has_policies_or_history(self) -> bool:
@@ -81,7 +85,7 @@ def merge(source: BackupSource, path: Path, key: EncryptionKey | None = None) ->
     Backup.check() must have been called on each backup.
     """
     last = source.chain[-1]
-    header = BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id)
+    header = BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id, n=last.header.n)
     with BackupWriter(path, header, key, source.prefix) as writer:
         for block in in_blocks(chain_entries(source.chain)):
             writer.add_block(block)

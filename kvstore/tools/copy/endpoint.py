@@ -23,6 +23,7 @@ from kvstore.api.bodies.copy_state import PROMOTED
 from kvstore.api.failures.outages import OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import LIST_LIMIT_MAX, OPERATIONS_MAX, TTL_S_MIN
+from kvstore.backends.cluster.store import HttpStore
 from kvstore.backends.copy_state import CopyState
 from kvstore.backends.engines.store import EngineStore
 from kvstore.backends.halving import send_halving_if_too_large
@@ -317,6 +318,10 @@ class StoreEndpoint:
         """Return the policies that the access token may manage. Raises Unsupported if the store cannot have any."""
         listed = await self.retry(history_store_of(self.store, self._options.timeout_s).policies)
         return to_table(listed)
+
+    async def replica_count(self) -> int:
+        """Return the N of a cluster, or 0 for any other store."""
+        return await self.retry(self.store.replica_count) if isinstance(self.store, HttpStore) else 0
 
     async def write_policy(self, prefix: str, policy: Policy | None, timeout_s: float) -> None:
         """Set the policy of a prefix, or remove it if `policy` is None, without retries and whatever is lost."""

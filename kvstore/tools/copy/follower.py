@@ -13,8 +13,9 @@ from math import inf
 from time import monotonic
 
 from kvstore.api.failures.outages import OUTAGES
+from kvstore.api.rules.policy_warnings import LOSS_CODE
 from kvstore.cluster.runtime.workers import for_each_concurrently
-from kvstore.errors import KvstoreError, NotAllowed, Unavailable
+from kvstore.errors import ConditionFailed, KvstoreError, NotAllowed, Unavailable
 from kvstore.tools.bulk_writer import wait_for_freed_space
 from kvstore.tools.copy.change_tracker import ChangeTracker
 from kvstore.tools.copy.copier import CONCURRENT_BATCHES, Copier
@@ -304,6 +305,10 @@ async def _apply_each(policies: PolicyCopier, changes: list[PolicyChange]) -> Kv
         except Unavailable as error:
             refusal, is_member_down = error, True
         except OUTAGES as error:
+            return error
+        except ConditionFailed as error:
+            if error.code != LOSS_CODE:
+                raise
             return error
         except REJECTIONS as error:
             if is_token_rejected(error) or error.code == "bad-file":  # The guards handle a file that was replaced.

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore import Policy
+from kvstore import Policy, Put
+from tests.e2e.cli.test_copy import contents, following, write
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 
@@ -27,6 +28,60 @@ def test_nested_policy_is_removed_only_if_the_loss_of_its_history_is_accepted(cl
         assert cli("policy", "remove", "nested/prod/", "--accept-loss").code == 0
         assert len(list(client.history("nested/prod/db"))) == 2
         assert client.remove_policy("nested/")
+
+
+def file_with(path: Path, policies: dict[str, dict[str, int]]) -> str:
+    """Create a file with these policies, and write five versions of one key."""
+    with kvstore.connect(address := f"file:{path}") as db:
+        for prefix, settings in policies.items():
+            db.set_policy(prefix, **settings)
+        for number in range(5):
+            db.put("a/b/key", str(number))
+    return address
+
+
+def versions(address: str) -> int:
+    with kvstore.connect(address) as db:
+        return len(list(db.history("a/b/key")))
+
+
+@pytest.mark.parametrize("source", [{"a/": {"keys_max": 9}}, {"a/b/": {"keep_versions": 2}}], ids=str)
+def test_copy_shortens_the_history_of_the_target_only_on_request(tmp_path: Path, source) -> None:
+    cli = Cli([], {"XDG_STATE_HOME": str(tmp_path)})
+    old, new = file_with(tmp_path / "old", source), file_with(tmp_path / "new", {"a/": {"keep_versions": 9}})
+    write(old, Put("other", "1"))
+    refused = cli("copy", old, new, "--policies")
+    assert (refused.code, versions(new), "other" in contents(new)) == (4, 5, False), refused.err
+    assert cli("copy", old, new, "--policies", "--accept-loss").code == 0
+
+
+@pytest.mark.parametrize(
+    ("source", "target"),
+    [({"a/": 9}, {"a/": 2, "a/b/": 9}), ({"a/": 2, "a/b/": 9}, {"a/": 9}), ({}, {"a/": 2, "a/b/": 9})],
+    ids=str,
+)
+def test_copy_discards_no_history_between_two_changes(tmp_path: Path, source, target) -> None:
+    old, new = (
+        file_with(tmp_path / name, {prefix: {"keep_versions": count} for prefix, count in limits.items()})
+        for name, limits in (("old", source), ("new", target))
+    )
+    assert Cli([], {"XDG_STATE_HOME": str(tmp_path)})("copy", old, new, "--policies", "--delete").code == 0
+    assert versions(new) == 5
+
+
+@pytest.mark.extended
+def test_follower_passes_on_a_lower_limit_but_keeps_the_history_of_the_targets_own_policy(tmp_path: Path) -> None:
+    cli = Cli([], {"XDG_STATE_HOME": str(tmp_path)})
+    old = file_with(tmp_path / "old", {"c/": {"keep_versions": 9}})
+    new = file_with(tmp_path / "new", {"a/": {"keep_versions": 9}})
+    with following(cli, old, new, "--policies") as copy, kvstore.connect(old) as source, kvstore.connect(new) as target:
+        source.set_policy("c/", keep_versions=2)
+        wait_until(lambda: Policy("c/", 2) in target.policies(), "the lower limit")
+        source.set_policy("a/b/", keep_versions=2)
+        assert any(b"cannot copy the policies yet" in line for line in copy.stderr)
+        source.put("later", "1")
+        wait_until(lambda: target.get("later"), "the next key")
+    assert versions(new) == 5
 
 
 def test_restore_replaces_the_policies_of_the_cluster_only_on_request(tmp_path: Path) -> None:
@@ -77,5 +132,7 @@ def test_backup_goes_into_a_cluster_with_a_higher_n_only_on_request(tmp_path: Pa
         assert Cli(old.endpoints)("backup", backup).code == 0
     with ClusterHarness(tmp_path / "new", 3) as new:
         refused = Cli(new.endpoints)("restore", backup)
+        assert (refused.code, "with N = 2 but not with N = 3" in refused.err) == (4, True), refused.err
+        refused = Cli([], {"XDG_STATE_HOME": str(tmp_path)})("copy", backup, new.endpoints[0], "--policies", "--delete")
         assert (refused.code, "with N = 2 but not with N = 3" in refused.err) == (4, True), refused.err
         assert Cli(new.endpoints)("restore", backup, "--accept-loss").code == 0

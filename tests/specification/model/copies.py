@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from math import inf
 
 from tests.specification.model.keys import Operation
+from tests.specification.model.policies import keeps_less_history, lost_settings
 from tests.specification.model.state import Change, Policy, Refused, State, Undecided, require_allowed
 from tests.specification.model.store import Model
 
@@ -27,6 +28,19 @@ class Copy:
         require_allowed(not self.has_policies or self.source.may_all("admin", self.prefix))
         if self.has_policies and self.deletes and self.prefix in self.target.state.policies:
             require_allowed(self.source.may_all("admin", "") or self.prefix in self._source_policies())
+
+    def check_losses(self) -> None:
+        """Without --delete, the source's policies may neither shorten the target's history nor end a setting."""
+        self.check_permissions()
+        if not self.has_policies or self.deletes:
+            return
+        before, found = self.target.state, self._target_policies()
+        changed = {prefix: policy for prefix, policy in self._source_policies().items() if found.get(prefix) != policy}
+        after = State(policies=before.policies | changed)
+        for prefix, policy in changed.items():
+            given = {name for name, value in vars(policy).items() if value}
+            if keeps_less_history(before, after, prefix) or lost_settings(before, after, prefix, given):
+                raise Refused("ConditionFailed")
 
     def different_keys(self) -> list[str]:
         """Return the keys that the source has, and that are missing or different in the target."""

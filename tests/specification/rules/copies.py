@@ -70,7 +70,8 @@ class CopyRules(WriteRules):
         return self.command("copy", *addresses, "--prefix", copy.prefix, *flags, "-o", "json", **variables, **options)
 
     def _is_refused(self, copy: Copy, *flags: str) -> bool:
-        if isinstance(refused := self.predict(copy.check_permissions), Refused):
+        check = copy.check_permissions if "--check" in flags else copy.check_losses
+        if isinstance(refused := self.predict(check), Refused):
             self._run(copy, *flags, code=refused)
         return refused is not None
 
@@ -104,7 +105,7 @@ class CopyRules(WriteRules):
         copy = self._draw_copy(deletes=False)
         if self._is_refused(copy, "--check"):
             return
-        if self.dice.chance(0.5):
+        if self.dice.chance(0.5) and not self._is_refused(copy):
             self._copy(copy)
             copy = self._draw_copy(deletes=False, has_policies=False)
             if self._is_refused(copy, "--check"):
