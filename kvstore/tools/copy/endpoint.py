@@ -38,6 +38,7 @@ from kvstore.tools.copy.pairs import KeyPair, KeyState, Pages
 from kvstore.tools.errors import is_token_rejected
 from kvstore.values import Delete, Entry, Get, Put, Touch, Value
 
+_STRONG = CallOptions("strong", ignores_policy_r=True)
 ATTEMPT_TIMEOUT_S = 20.0
 """The maximum timeout of a single attempt."""
 RETRY_PAUSE_S = 0.2
@@ -87,7 +88,7 @@ class StoreEndpoint:
         self.timeout_s = timeout_s
         self._retries = RetryPolicy(OUTAGES, timeout_s, RETRY_PAUSE_S, note_retry, lasting_code="damaged")
         self.retry = self._retries.run
-        self._options = CallOptions("strong", timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s))
+        self._options = replace(_STRONG, timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s))
         self._ttl_s_min = TTL_S_MIN
         """The shortest TTL that the store accepts. An engine reports its own minimum when it rejects a shorter TTL."""
         self._sends_touches = not isinstance(store, EngineStore)
@@ -111,7 +112,7 @@ class StoreEndpoint:
         """
         after = None
         while True:  # A page can be empty if it begins with many deleted keys.
-            read = partial(self.store.page, self.prefix, after, SAMPLE_KEYS, CallOptions("strong"))
+            read = partial(self.store.page, self.prefix, after, SAMPLE_KEYS, _STRONG)
             try:
                 page = await read()
             except errors.Overloaded as error:
@@ -123,7 +124,7 @@ class StoreEndpoint:
 
     async def ping(self) -> None:
         """Check that the store serves strong reads, without retries. A listing needs a quorum of every partition."""
-        await self.store.page(self.prefix, None, 1, CallOptions("strong"))
+        await self.store.page(self.prefix, None, 1, _STRONG)
 
     async def first_lasting_keys(self, limit: int) -> list[str]:
         """Return those of the first `limit` keys that have no TTL, without retries."""
@@ -167,7 +168,7 @@ class StoreEndpoint:
         """
         total = 0
         after = None
-        options = CallOptions("weak", timeout_s=ATTEMPT_TIMEOUT_S)
+        options = CallOptions("weak", timeout_s=ATTEMPT_TIMEOUT_S, ignores_policy_r=True)
         while True:
             page_count, after = await self.retry(partial(self.store.count_page, self.prefix, after, options))
             total += page_count

@@ -32,6 +32,8 @@ def test_tools_with_prefixes_that_need_all_replicas(tmp_path: Path) -> None:
 
         for arguments in (("export", str(tmp_path / "keys")), ("import", str(tmp_path / "keys"))):
             assert cli(*arguments).code == 0
+        assert cli("copy", ",".join(cluster.endpoints[:2]), f"file:{tmp_path / 'copy.db'}").code == 0
+        assert cli("backup", str(tmp_path / "backup.kvb")).code == 0
         assert b"shop/cart" in cli("export", "-", "--consistency", "weak").out
         for atomic in (False, True):
             with db.mirror("", atomic=atomic) as mirror:
