@@ -131,8 +131,8 @@ class PolicyEnforcer:
         if any(self.is_too_weak(request.key, request.level, request.needed) for request in requests):
             return [policy_changed(first.needed)] * len(requests)
         if not is_strong:
-            policy = self._policies.table.policy_of(first.key)
-            return [PolicyViolation(first.key, 0 if policy.keep_versions else policy.value_bytes_max)]
+            has_history = self._policies.table.policy_of(first.key).keep_versions
+            return [self.history_violation(first.key) if has_history else self._size_violation(first.key)]
         operations = [(request.key, operation_of(request)) for request in requests]
         match await self.transact(TransactionRequest(operations, first.needed, timeout_s), author):
             case TxnCompleted(TxnApplied(results), replicas):
@@ -158,7 +158,7 @@ class PolicyEnforcer:
             action = operation.action
             is_too_large = isinstance(action, SetAction) and policies[key].is_too_large(action.value)
             if is_too_large and not (author and table.is_size_limit_from(author.exempt_policies, key)):
-                return PolicyViolation(key, policies[key].value_bytes_max)
+                return self._size_violation(key)
         recording = self._recording([key for key, policy in policies.items() if policy.keep_versions], author)
         limited = replace(request, operations=operations, history=recording)
         key, operation = operations[0]
@@ -172,15 +172,25 @@ class PolicyEnforcer:
         return outcome
 
     def violation_of(self, key: bytes, operation: AtomicOperation, reason: object) -> PolicyViolation | None:
-        """Return the violation if an increment failed only because of the range that limit_growth() gave it.
+        """Return the violation if an operation failed only because of the limit that limit_growth() gave it.
 
-        An idempotency record stores such a failure as "out-of-range", so a replay needs this too.
+        An idempotency record stores such a failure as "out-of-range" or "too-large", so a replay needs this too.
         """
-        if not (isinstance(reason, InvalidValue) and reason.reason == "out-of-range" and reason.number):
+        if not isinstance(reason, InvalidValue) or self.limit_growth(key, operation) is operation:
             return None
-        if self.limit_growth(key, operation) is operation or not _is_in_own_range(operation, reason.number):
-            return None
-        return PolicyViolation(key, self._policies.table.policy_of(key).value_bytes_max)
+        if reason.reason == "out-of-range" and reason.number and _is_in_own_range(operation, reason.number):
+            return self._size_violation(key)
+        return self._size_violation(key) if reason.reason == "too-large" and reason.number is None else None
+
+    def history_violation(self, key: bytes) -> PolicyViolation:
+        """Return the outcome of a weak or eventual write of a key with history."""
+        return PolicyViolation(key, 0, self._policies.table.source_of(key, "keep_versions") or b"")
+
+    def _size_violation(self, key: bytes) -> PolicyViolation:
+        table = self._policies.table
+        return PolicyViolation(
+            key, table.policy_of(key).value_bytes_max, table.source_of(key, "value_bytes_max") or b""
+        )
 
     def _recording(self, keys: Sequence[bytes], author: Author | None) -> Recording | None:
         if not keys:
@@ -193,14 +203,14 @@ class PolicyEnforcer:
         """Return an operation that fails instead of exceeding its key's size limit. A counter gets a range for that."""
         action = operation.action
         if not isinstance(action, AddAction):
-            return self.limit_append(key, operation)
+            return self._limit_append(key, operation)
         if not 0 < (limit := self._policies.table.policy_of(key).value_bytes_max) <= DIGITS_MAX:
             return operation
         lowest, highest = 1 - 10 ** (limit - 1), 10**limit - 1
         minimum, maximum = max(lowest, int(action.minimum or lowest)), min(highest, int(action.maximum or highest))
         return replace(operation, action=replace(action, minimum=str(minimum), maximum=str(maximum)))
 
-    def limit_append(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
+    def _limit_append(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
         """Return an append with the size limit of its key's policy, and any other operation unchanged."""
         action = operation.action
         if isinstance(action, AppendAction):

@@ -276,6 +276,8 @@ class PolicyViolation(msgspec.Struct, frozen=True, gc=False):
     key: bytes
     value_bytes_max: int
     """The limit that the value exceeds, or 0 if the key has history and the write was not strong."""
+    prefix: bytes
+    """The prefix of the policy that sets the limit or keeps the history."""
 
 
 class OverQuota(msgspec.Struct, frozen=True, gc=False):

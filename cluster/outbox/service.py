@@ -25,7 +25,7 @@ from kvstore.cluster.model.operations import (
 )
 from kvstore.cluster.model.outbox import ChangeRequest, OutboxFull, WaitingChange, expiry_of
 from kvstore.cluster.model.quotas import Growth, growth_of, usage_of
-from kvstore.cluster.model.requests import PolicyViolation, ReadOk, ReadRequest, ReplicasUnavailable, TimedOut, Unknown
+from kvstore.cluster.model.requests import ReadOk, ReadRequest, ReplicasUnavailable, TimedOut, Unknown
 from kvstore.cluster.outbox.delivery import Delivery
 from kvstore.cluster.outbox.progress import POLL_S, DeliveryProgress, has_majority
 from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore, Summary
@@ -99,7 +99,7 @@ class Outbox:
         if health.flags and (rejection := self._rejection()) is not None:
             on_outcome(rejection)
         elif key.startswith(self._policies.prefixes) and self._policies.table.policy_of(key).keep_versions:
-            on_outcome(PolicyViolation(key, 0))
+            on_outcome(self._enforcer.history_violation(key))
         elif not health.flags and (state := self._own_state(key)) is not None:
             # The state may not be on disk yet, but it gets there no later than the change.
             self._add(request, deadline_s, None, on_outcome, ReadOk(visible_record(state.record), 1, ()), charge)

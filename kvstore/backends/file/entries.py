@@ -18,9 +18,10 @@ from msgspec.structs import replace
 from kvstore import values
 from kvstore.api import limits
 from kvstore.api.failures.error_mapping import expires_in_s
+from kvstore.api.failures.policy_errors import history_needs_strong_error
 from kvstore.backends import local_ops
 from kvstore.backends.file.calls import NeedsWriteTransaction, to_client_error, writable
-from kvstore.backends.file.policies import needs_strong_error, read_policies
+from kvstore.backends.file.policies import read_policies
 from kvstore.backends.file.quotas import check_quotas
 from kvstore.backends.file.retired_fences import read_retired_below
 from kvstore.backends.local_ops import BatchItem, ReadView, ValidatedOp
@@ -114,7 +115,7 @@ class _Writer:
         base = _delete_if_expired(file, key, self._now_ms)
         policy = self.policies.of(key)
         if edit.writes and policy.keep_versions and self._level is not Level.STRONG:
-            raise needs_strong_error()
+            raise history_needs_strong_error(self.policies.table.source_of(key, "keep_versions") or b"")
         version = file.next_version(self._now_ms) if edit.writes else NONE
         # A put or a delete needs only the header of the old row, so it can replace a large or corrupt value cheaply.
         if not isinstance(edit.action, SetAction):

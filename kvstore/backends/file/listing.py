@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from contextlib import closing
 
+from kvstore.api.failures.policy_errors import history_needs_strong_error
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.parsers.durations import seconds_until
 from kvstore.backends.file.calls import writable
-from kvstore.backends.file.policies import needs_strong_error, read_policies
+from kvstore.backends.file.policies import read_policies
 from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.store import PageCount
 from kvstore.cluster.model.consistency import Level
@@ -89,7 +90,7 @@ def delete_page(
     policies = read_policies(file)
     has_history = policies.table.has_history_under(prefix)
     if has_history and level is not Level.STRONG:
-        raise needs_strong_error()
+        raise history_needs_strong_error(min(policies.table.history_limits_under(prefix)))
     limit = LIST_LIMIT_MAX if is_repeatable else _deleted_rows_max(file)
     plain: list[SqlRow] = []
     recorded: list[SqlRow] = []

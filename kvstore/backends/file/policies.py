@@ -10,14 +10,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 
-from kvstore.api.rules.validation import invalid_parameter
+from kvstore.api.failures.policy_errors import size_limit_error
 from kvstore.backends.list_cursor import end_of_subtree
 from kvstore.backends.local_ops import ValidatedOp
 from kvstore.cluster.model.history import HISTORY_PREFIX, Author, History, Writes, history_key
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AddAction, AppendAction, SetAction, is_touch_only
 from kvstore.cluster.model.policies import HISTORY_NEEDS_SPACE, NO_POLICY, POLICIES_KEY, Policy, PolicyTable
-from kvstore.errors import BadRequest, DiskFull, TooLarge
+from kvstore.errors import DiskFull
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryCorrupt
@@ -52,8 +52,7 @@ class FilePolicies:
             value = edit.action.value if isinstance(edit.action, SetAction) else record.value
             exempt_policies = author.exempt_policies if author else ()
             if len(value or b"") > limit and not self.table.is_size_limit_from(exempt_policies, key):
-                detail = f"Value too large: a policy limits {key.decode()!r:.80} to {limit:,} bytes."
-                raise TooLarge(f"{detail} Nothing was written.", limit=limit, **location)
+                raise size_limit_error(self.table.source_of(key, "value_bytes_max") or b"", key, limit, **location)
 
     def put(
         self,
@@ -142,8 +141,3 @@ def write_history(file: WriteTransaction, writes: Writes) -> None:
             file.drop_register(name)
         else:
             file.put_register(name, RegisterRow(value))
-
-
-def needs_strong_error() -> BadRequest:
-    reason = "a policy keeps the history of these keys, so they accept only strong writes; nothing was written"
-    return invalid_parameter("consistency", reason)

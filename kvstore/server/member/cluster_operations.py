@@ -117,7 +117,6 @@ class ClusterOperations:
         self.token_store = NodeTokenStore(state, cluster)
         cluster.rebalancer.expire_tokens = self.token_store.expire_all
         self.majority_time_ms = cluster.clock_monitor.majority_time_ms
-        self.limit_append = cluster.router.enforcer.limit_append
         self.violation_of = cluster.router.enforcer.violation_of
         self.bounded_read_size = cluster.router.bounded_reads.cached_size
         self.write_above = cluster.router.write_above

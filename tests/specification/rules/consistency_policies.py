@@ -100,6 +100,21 @@ class ConsistencyPolicyRules(ApplicationRules):
         self.compare("an append of a strong client", strong, self.call(client.append, key, "3"))
 
     @application_step()
+    def break_a_rule_of_a_policy(self) -> None:
+        """The error names the policy that the setting comes from, which need not be the key's nearest one."""
+        if not self.store.has_history:
+            return
+        prefix = self._new_prefix(value_bytes_max=2)
+        self._set(f"{prefix}inner/", {"keep_versions": 2})
+        key, write = f"{prefix}inner/key", self.dice.one_of(self.client.put, self.client.append)
+        for error, policy in (
+            (self.call(write, key, "large", consistency="strong"), prefix),
+            (self.call(self.client.put, key, "1", consistency="weak"), f"{prefix}inner/"),
+        ):
+            named = getattr(error, "fields", {}).get("policy")
+            require(named == policy, "an error does not name the policy that has caused it", error)
+
+    @application_step()
     def read_several_prefixes(self) -> None:
         """A request that covers several prefixes uses the strongest of their defaults."""
         levels = [self.dice.choice(LEVELS) for _ in range(2)]

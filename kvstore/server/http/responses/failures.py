@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from typing import Any, assert_never
 
 from kvstore.api.failures.error_mapping import conflict_error, quota_error
+from kvstore.api.failures.policy_errors import history_needs_strong_error, size_limit_error
 from kvstore.api.failures.retry_advice import RETRY_ONLY_IF_HARMLESS
 from kvstore.api.headers.sessions import version_lost_error
-from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model import requests
 from kvstore.cluster.model.consistency import BOUNDED
 from kvstore.cluster.model.locks.register import RegisterError
@@ -149,9 +149,10 @@ def _policy_problem(violation: requests.PolicyViolation | requests.OverQuota) ->
     if isinstance(violation, requests.OverQuota):
         return Problem.from_error(quota_error(violation))
     if not (limit := violation.value_bytes_max):
-        return Problem.from_error(invalid_parameter("consistency", NEEDS_STRONG))
-    detail = f"Value too large: a policy limits {violation.key.decode()!r:.80} to {limit:,} bytes. Nothing was written."
-    return Problem("too-large", detail, outcome="not-applied", limit=limit)
+        return Problem.from_error(history_needs_strong_error(violation.prefix))
+    problem = Problem.from_error(size_limit_error(violation.prefix, violation.key, limit))
+    problem.explicit_outcome = "not-applied"
+    return problem
 
 
 def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Exception, verb: str = "read") -> Problem:

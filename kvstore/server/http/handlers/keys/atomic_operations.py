@@ -283,7 +283,7 @@ def operation_problem(
     """Return the HTTP error for an operation whose condition failed, or that does not fit the key's value."""
     if violation := service.cluster.violation_of(key, edit, reason):
         return failure_problem(violation, verb)
-    return Problem.from_error(operation_error(service.cluster.limit_append(key, edit), reason, verb))
+    return Problem.from_error(operation_error(edit, reason, verb))
 
 
 def success_headers(context: RequestContext, completed: TxnCompleted) -> str:

@@ -80,3 +80,22 @@ async def test_tenant_neither_follows_nor_learns_the_policy_of_another(start_nod
         overview = (await call(node, token, "GET", "/v1/cluster?problems=true")).json
         assert "prefix-blocked" in [problem["kind"] for problem in overview["problems"]]
         assert ("shop/" in f"{health.json}{overview}") == bool(prefixes)
+
+
+async def test_size_limit_and_history_name_their_policy(node: HttpNode) -> None:
+    await set_policy(node, "p/", value_bytes_max=1)
+    await set_policy(node, "p/h/", keep_versions=2)
+    put = {"json": {"operations": [{"op": "put", "key": "p/h/k", "value": "10"}]}}
+    for method, target, body, prefix in (
+        ("PUT", "/v1/kv/p/h/k", {"data": b"10"}, "p/"),
+        ("PUT", "/v1/kv/p/k?consistency=weak", {"data": b"10"}, "p/"),
+        ("POST", "/v1/append/p/h/k", {"data": b"10"}, "p/"),
+        ("POST", "/v1/append/p/k?consistency=weak", {"data": b"10"}, "p/"),
+        ("POST", "/v1/incr/p/h/k?by=10", {}, "p/"),
+        ("POST", paths.BATCH, put, "p/"),
+        ("POST", paths.TXN, put, "p/"),
+        ("DELETE", "/v1/kv/p/h/k?consistency=weak", {}, "p/h/"),
+        ("POST", "/v1/incr/p/h/k?consistency=weak", {}, "p/h/"),
+    ):
+        error = error_of(await node.request(method, target, **body))
+        assert (error.get("policy"), f"policy of the prefix {prefix!r}" in error["detail"]) == (prefix, True), target
