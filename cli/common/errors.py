@@ -43,7 +43,7 @@ class ExitCode(IntEnum):
     NOT_APPLIED = 5
     """Nothing was changed, and it is safe to retry. Too few replicas were reachable, a disk or a quota was full, the
     node was overloaded, or the command could not wait for its token's rate limit within its timeout. From
-    `kvstore health`, it means that a node is not ready, or with --cluster that some keys have no majority.
+    `kvstore health`, it means that a node is not ready, or with --cluster that some keys have too few replicas.
     """
     UNKNOWN = 6
     """A read timed out, or the outcome of a write is unknown. Repeat a write with the idempotency key in the message.

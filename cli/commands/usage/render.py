@@ -17,7 +17,7 @@ def show_report(report: UsageReport, output: str | None) -> None:
     else:
         _print_tables(report, folders)
     if len(folders) < report.folder_count:
-        note(f"These are the largest {len(folders):,} of {report.folder_count:,} folders. Use --limit to see more.")
+        note(f"These are the largest {len(folders):,} of {report.folder_count:,} folders. Raise --limit to see more.")
     if report.is_restricted:
         note("The figures include only the keys that this access token may read, and the locks that it may use.")
     if report.down:

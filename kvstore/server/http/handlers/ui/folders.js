@@ -3,7 +3,7 @@
 import { get, timeout } from "./api.js";
 import { card, h, keyName, link, literal, note, p, row, table } from "./dom.js";
 import { expiry, size } from "./format.js";
-import { readKeys, readStrongOrWeak } from "./store.js";
+import { ownQuorum, readKeys, readStrongOrWeak } from "./store.js";
 import { textOf } from "./value.js";
 
 const PAGE_SIZE = 50;
@@ -50,7 +50,7 @@ async function fetchPage(prefix, after, consistency, cancel) {
   // A page can be empty if all of its keys were deleted recently.
   for (let pages = 0; pages < EMPTY_PAGES_MAX && !page.keys.length && "next" in page; pages++) {
     const query = { prefix, after: page.next, delimiter: "/", limit: PAGE_SIZE, consistency, timeout };
-    page = await get("/v1/kv", query, cancel);
+    page = await get("/v1/kv", { ...query, ...ownQuorum(consistency) }, cancel);
   }
   return page;
 }
@@ -59,7 +59,8 @@ async function updatePreviews(previews, items, consistency, cancel) {
   const listed = new Map(items.map(({ key, version }) => [key, version]));
   for (const [key, { version }] of previews) if (listed.get(key) !== version) previews.delete(key);
   const wanted = items.filter((item) => !item.is_prefix && item.size <= PREVIEW_BYTES_MAX && !previews.has(item.key));
-  const entries = wanted.length ? await readKeys(wanted.map(({ key }) => key), consistency, cancel) : [];
+  const keys = wanted.map(({ key }) => key);
+  const entries = keys.length ? await readKeys(keys, consistency, cancel, ownQuorum(consistency)) : [];
   for (const { key, version, bytes } of entries.filter(Boolean)) previews.set(key, { version, text: textOf(bytes) });
 }
 

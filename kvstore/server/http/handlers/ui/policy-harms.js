@@ -91,7 +91,7 @@ async function sizeHarm(change, { lowered_size_limit: lowered, may_inherit_size_
     size > lowered.new && size <= (lowered.old ?? Infinity) &&
     !lowered.except_prefixes.some((own) => key.startsWith(own));
   const find = ({ keys }) => (found = keys.find(isRefused));
-  const gap = await search(change, "/v1/kv", { limit: PAGE_SIZE, consistency: "strong" }, "after", find);
+  const gap = await search(change, "/v1/kv", { limit: PAGE_SIZE, consistency: "strong", r: "quorum" }, "after", find);
   const limit = `${setting.label} will be ${settingText(setting, lowered.new)}`;
   if (found) return p(`${limit}, but `, keyName(found.key), ` already has ${size(found.size)}. ${effect}`);
   return gap && p(`${limit}. The present sizes are unknown, because ${gap}. ${effect}`);

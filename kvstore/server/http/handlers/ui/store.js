@@ -24,10 +24,13 @@ export async function readStrongOrWeak(read) {
   }
 }
 
+/** Return the `r` of a read that spans prefixes. Otherwise one policy with r=all would block it during an outage. */
+export const ownQuorum = (consistency) => ({ r: consistency === "strong" ? "quorum" : "one" });
+
 /** Read keys in one batch. Return an entry with `bytes` for each key, or null if the key does not exist. */
-export async function readKeys(keys, consistency = "strong", cancel = undefined) {
+export async function readKeys(keys, consistency = "strong", cancel = undefined, quorum = {}) {
   const operations = keys.map((key) => ({ op: "get", key }));
-  const { results } = await post("/v1/batch", { consistency, timeout }, { operations }, cancel);
+  const { results } = await post("/v1/batch", { consistency, timeout, ...quorum }, { operations }, cancel);
   return results.map((result) => {
     if (result.status === 404) return null;
     if (result.status !== 200) throw new Problem(result.status, result.detail);
