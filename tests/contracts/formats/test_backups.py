@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec import msgpack
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
@@ -36,6 +37,14 @@ def test_pinned_backup_file_is_decoded() -> None:
     marker, *entries = backup.entries()
     assert (backup.header, entries, backup.trailer) == (HEADER, ENTRIES, BackupTrailer(1, 1, 2, 5, 5))
     assert (marker.key, RestoreMarker.decode(marker.value)) == (RESTORE_KEY, RestoreMarker("older", 5, 6, False))
+
+
+def test_pinned_header_with_the_replica_count_is_decoded() -> None:
+    pinned = bytes.fromhex(
+        "87a474797065a468656164a46e616d65a46e616d65a96d6f6d656e745f6d7301"
+        "aa636c75737465725f6964a0a462617365a0a9626173655f66696c65c400a16e05"
+    )
+    assert msgpack.decode(pinned, type=BackupHeader) == BackupHeader("name", 1, n=5)
 
 
 def test_any_flipped_missing_or_extra_byte_in_a_backup_is_detected(tmp_path: Path) -> None:

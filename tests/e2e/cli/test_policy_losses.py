@@ -8,7 +8,9 @@ import pytest
 
 import kvstore
 from kvstore import Policy, Put
+from kvstore.tools.backup.file import Backup
 from tests.e2e.cli.test_copy import contents, following, write
+from tests.e2e.cli.test_interrupted_restore import call
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 
@@ -99,6 +101,16 @@ def test_restore_replaces_the_policies_of_the_cluster_only_on_request(tmp_path: 
             assert (client.count(""), len(client.policies())) == (0, 1)
             assert cli("restore", backup, "--accept-loss").code == 0
             assert client.policies() == [Policy("config/", 5)]
+
+
+def test_unfinished_restore_of_policies_is_resumed_without_a_question(tmp_path: Path) -> None:
+    file, backup = file_with(tmp_path / "db", {"a/": {"keep_versions": 5}}), tmp_path / "a.kvbackup"
+    with ClusterHarness(tmp_path / "node", 1, replicas=1) as cluster:
+        cli = Cli(cluster.endpoints)
+        assert cli("copy", file, str(backup)).code == 0
+        assert call(cluster, "n1", "POST", "/v1/restore", backup=Backup(backup).header.name).status == 200
+        assert cli("restore", str(backup)).code == 0
+        assert versions(cluster.endpoints[0]) == 5
 
 
 @pytest.mark.extended

@@ -296,3 +296,18 @@ def test_consistency_settings_are_set_shown_and_removed(page: Page, cluster: Clu
     save(page, w="")
     expect_success(page)
     assert stored(cluster)["carts/"] == {"consistency": "weak", "r": "quorum"}
+
+
+@pytest.mark.extended
+def test_weaker_level_of_a_shorter_prefix_takes_over_only_after_a_question(page: Page, cluster: ClusterHarness) -> None:
+    change(cluster, "cart/", consistency="weak")
+    change(cluster, "cart/paid/", consistency="strong", keys_max=9)
+    open_policies(page)
+    action(page, "cart/paid/", "Edit").click()
+    page.get_by_role("combobox", name=LABELS["consistency"]).select_option("")
+    click(page, "Save")
+    expect(page.get_by_role("alertdialog")).to_contain_text("get the default level weak from a shorter prefix")
+    assert stored(cluster)["cart/paid/"]["consistency"] == "strong"
+    click(page, "Change the settings")
+    expect_success(page, "Saved the policy of cart/paid/")
+    assert stored(cluster)["cart/paid/"] == {"keys_max": 9}
