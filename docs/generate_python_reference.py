@@ -41,7 +41,7 @@ SECTIONS = {
     "Watches": ("Watch", "Event"),
     "Mirrors": ("Mirror", "MirrorSnapshot", "MirroredValue"),
     "Registered keys": ("Registration",),
-    "Results": ("Value", "Written", "Entry", "Receipt"),
+    "Results": ("Value", "Written", "Entry", "Receipt", "LowerBound"),
     "History and policies": ("HistoryEntry", "HistoryChange", "HistoryGap", "RollbackStep", "Policy"),
     "Operations of batches and transactions": (*STEPS, "Compare"),
     "Type aliases": ("Consistency", "Count", "Duration", "Operation", "EntryWithValue", "PutEvent", "RemovalEvent"),

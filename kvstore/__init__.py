@@ -38,6 +38,7 @@ _EXPORTS_BY_MODULE = {
     "kvstore.values.arguments": ("Consistency", "Count", "Duration", "Fence"),
     "kvstore.values.results": (
         *("Decision", "Entry", "EntryWithValue", "Holder", "Leader", "LockInfo", "Receipt", "Value", "Written"),
+        "LowerBound",
     ),
     "kvstore.values.history": ("HistoryChange", "HistoryEntry", "HistoryGap", "Policy", "RollbackStep"),
     "kvstore.values.operations": ("Append", "Compare", "Delete", "Get", "GetSet", "Incr", "Operation", "Put", "Touch"),

@@ -66,6 +66,7 @@ from kvstore.values import HistoryGap as HistoryGap
 from kvstore.values import Holder as Holder
 from kvstore.values import Leader as Leader
 from kvstore.values import LockInfo as LockInfo
+from kvstore.values import LowerBound as LowerBound
 from kvstore.values import Policy as Policy
 from kvstore.values import Receipt as Receipt
 from kvstore.values import RollbackStep as RollbackStep

@@ -9,8 +9,8 @@ from kvstore.cli.common.keys.options import fence_option, if_match_option, parse
 from kvstore.cli.common.keys.requests import run_request, write_and_show
 from kvstore.cli.common.keys.results import key_count_progress
 from kvstore.cli.common.options import KEY, DashArgumentCommand, file_option, writing_options
-from kvstore.cli.common.terminal.output import escape_unprintable, show_fields
-from kvstore.values import Delete
+from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields
+from kvstore.values import Delete, LowerBound
 
 
 @click.command("delete", cls=DashArgumentCommand)
@@ -32,7 +32,9 @@ def delete_command(
 ) -> None:
     """Delete KEY, or all keys with a prefix.
 
-    Deleting a key that does not exist succeeds.
+    Deleting a key that does not exist succeeds. A prefix delete shows its progress on stderr, and goes on after a
+    timeout or an outage until it has deleted nothing for four more timeouts. If a request has failed halfway, the
+    output has `is_lower_bound`, because the count may be too low.
     """
     if key is not None and prefix is None and not everything:
         write_and_show(options, Delete(key, parse_if_match(if_match), resolve_fence(options, fence)))
@@ -61,4 +63,8 @@ def _delete_prefix(options: CliOptions, prefix: str) -> None:
             change,
             is_bulk=options.idempotency_key is not None,  # A node then cannot shorten the pages to fit a rate limit.
         )
-    show_fields({"prefix": prefix, "deleted": deleted}, options.output)
+    fields: dict[str, object] = {"prefix": prefix, "deleted": int(deleted)}
+    if isinstance(deleted, LowerBound):
+        fields["is_lower_bound"] = True
+        note(f"kvstore: the prefix is deleted; it had at least {deleted:,} keys, but a failed request was not counted")
+    show_fields(fields, options.output)

@@ -21,6 +21,8 @@ CONTENT_TYPE_CHARACTERS_MAX = 256
 """The maximum length of a content type. It is short, because it is stored with each value and sent with each read."""
 LIST_LIMIT_MAX = 1_000
 """The most keys in one page of a listing. A node merges the pages of several replicas in memory."""
+PREFIX_DELETE_TIMEOUTS = 2
+"""A request of a prefix delete ends within this many timeouts: one to find its last page, and one to delete it."""
 OPERATIONS_MAX = 1_000
 """The most operations in one batch, and the most comparisons and operations together in one transaction."""
 BATCH_BYTES_MAX = 16 << 20

@@ -83,6 +83,16 @@ class Value(msgspec.Struct, frozen=True):
         return decode_json(self.key, self.value, type)
 
 
+class LowerBound(int):
+    """A count that may be too low. `delete_prefix()` returns one if a failed request may have deleted further keys."""
+
+    __slots__ = ()
+    __str__ = int.__repr__
+
+    def __repr__(self) -> str:
+        return f"LowerBound({self})"
+
+
 class Written(msgspec.Struct, frozen=True, dict=True):
     """The result of a successful write or delete."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -14,6 +15,8 @@ from kvstore.values import Entry, Receipt, Value, Written
 
 PROGRESS_DELAY_S = 0.5
 """How long a count or a prefix delete runs before it shows progress. A quick one prints only its result."""
+STALL_NOTICE_S = 2.0
+"""The shortest time between two notices of failed requests, which is also that between two lines of progress."""
 
 
 def show_receipt(options: CliOptions, receipt: Receipt | None, expires_in: float | None = None) -> None:
@@ -61,8 +64,14 @@ def time_text(time: datetime) -> str:
 
 @contextmanager
 def key_count_progress(past_tense: str) -> Iterator[Callable[[int], None]]:
-    """Yield a callback that shows how many keys are done so far, as in "1,000 keys deleted"."""
-    from kvstore.cli.common.terminal.progress import ProgressDisplay  # noqa: PLC0415 - single-key commands start faster without it
+    """Yield a callback that shows how many keys are done so far, as in "1,000 keys deleted".
 
-    with ProgressDisplay(quiet_s=PROGRESS_DELAY_S) as progress:
+    The reason for a stall is shown too.
+    """
+    from kvstore.cli.common.terminal import progress as display  # noqa: PLC0415 - single-key commands start faster without it
+
+    with (
+        display.ProgressDisplay(quiet_s=PROGRESS_DELAY_S) as progress,
+        display.showing_client_log(progress.warn, logging.INFO, STALL_NOTICE_S),
+    ):
         yield lambda count: progress.show(f"{count:,} keys {past_tense}", count, None)

@@ -46,11 +46,13 @@ from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.orphaned_locks import ACQUIRE_ADVICE, RELEASE_ADVICE, try_release
+from kvstore.backends.stalls import STALL_TIMEOUTS
 from kvstore.backends.store import BatchResults, CallOptions, LeaderReport, PageCount, StoreIdentity
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, token_digest
+from kvstore.cluster.model.locks.vote import VoteDecision
 from kvstore.cluster.model.usage import UsagePage, UsageQuery
 from kvstore.scheduling import timers
 from kvstore.scheduling.tasks import wait_until_ended
@@ -168,17 +170,21 @@ class EngineStore(LocalStore):
             return deleted, next_after
         keys, next_after = await PageScanner(call, Level.STRONG, ListCursor(prefix, after)).keys()
         deletes = [local_ops.validate_operation(values.Delete(key), level) for key in keys]
+        # Only the batch can safely repeat a commit whose outcome is unknown, so it gets all the time of a stall.
+        call = self._call((1 + STALL_TIMEOUTS) * (options.timeout_s or self.timeout_s))
         results = await EngineBatch(call, self._leases, deletes, level, None, self._idempotent).run()
         if (deleted := sum(isinstance(result, values.Written) for result in results)) < len(keys):
             raise errors.OutcomeUnknown(
-                f"Prefix delete incomplete: {deleted:,} keys were deleted, and others may remain. "
+                f"Prefix delete incomplete: at least {deleted:,} keys were deleted, and others may remain. "
                 "Delete the prefix again.",
                 deleted=deleted,
             )
         if record.has_caller_key:
-            call.is_outcome_unknown = True  # The keys are deleted, so no later error may say that nothing was applied.
-            with call.writing(lambda: record.idempotency_key):
+            try:
                 await self._store_record(call, record, [deleted, next_after])
+            except errors.KvstoreError as error:  # The keys are deleted, so no error may say that nothing was applied.
+                unknown = call.unknown_outcome_error(record.idempotency_key)
+                raise errors.OutcomeUnknown(unknown.detail, deleted=deleted, **unknown.fields) from error
         return deleted, next_after
 
     def changes(
@@ -380,6 +386,12 @@ class EngineStore(LocalStore):
         """Return the result of a vote, or None if no candidate has been proposed yet."""
         found = await votes.decision(self._call(timeout_s, is_read=True), _vote_key(name))
         return None if found is None else local_ops.vote_result(name, found, False)
+
+    async def votes(
+        self, prefix: str, first: bytes, *, timeout_s: float | None
+    ) -> tuple[dict[str, VoteDecision], bytes | None]:
+        """Return one page of the votes with a prefix, for a copy, and the `first` of the next page."""
+        return await votes.page(self._call(timeout_s, is_read=True), prefix, first)
 
     # -- call options ----------------------------------------------------------------------------------------------
 

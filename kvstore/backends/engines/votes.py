@@ -8,8 +8,12 @@ from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
 from kvstore.backends.engines.engine import Write
 from kvstore.backends.engines.server_clock import wall_ms
+from kvstore.backends.list_cursor import end_of_subtree
 from kvstore.cluster.model.locks.vote import Proposal, VoteDecision, VoteOutcome
 from kvstore.errors import DiskFull, NotAllowed
+
+VOTES_PER_PAGE = 256
+"""With values of the largest size, a page has 16 MiB."""
 
 
 async def propose(call: EngineCall, key: bytes, proposal: Proposal, ttl_ms: int) -> VoteOutcome:
@@ -31,6 +35,14 @@ async def decision(call: EngineCall, key: bytes) -> VoteDecision | None:
     except NotAllowed, DiskFull:
         found = await call.read_cell(key)
         return None if found is None else layout.decode(found, VoteDecision)
+
+
+async def page(call: EngineCall, prefix: str, first: bytes) -> tuple[dict[str, VoteDecision], bytes | None]:
+    """Return the decisions of the votes with a prefix from the name `first` on, and the name at which to continue."""
+    end = end_of_subtree(layout.VOTE + prefix.encode())
+    found = await call.retry(call.engine.scan, layout.VOTE + first, end, VOTES_PER_PAGE)
+    decisions = {cell.key.removeprefix(layout.VOTE).decode(): layout.decode(cell, VoteDecision) for cell in found.cells}
+    return decisions, found.next and found.next.removeprefix(layout.VOTE)
 
 
 async def _read_or_expire(call: EngineCall, key: bytes) -> VoteDecision | None:

@@ -5,6 +5,7 @@ The synchronous client shows these docstrings too, so they must not assume `awai
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Literal, Unpack, overload
@@ -17,7 +18,9 @@ from kvstore.client.methods.base import ClientBase
 from kvstore.client.methods.listing import KeyPager
 from kvstore.client.methods.overloads import ListingOptions
 from kvstore.errors import BadRequest
-from kvstore.values import Consistency, Count, Duration, Entry, EntryWithValue
+from kvstore.values import Consistency, Count, Duration, Entry, EntryWithValue, LowerBound
+
+log = logging.getLogger("kvstore.client")
 
 
 class AsyncListings(ClientBase):
@@ -205,6 +208,8 @@ class AsyncPrefixes(AsyncListings):
     ) -> int:
         """Delete all keys that start with a prefix. The keys are deleted page by page, so the call is not atomic.
 
+        The call goes on after a timeout or an outage, and gives up when it has deleted nothing for four more timeouts.
+
         Args:
             prefix: Delete the keys that start with this text.
             all: Must be True if `prefix` is empty, to confirm that every key should be deleted.
@@ -218,7 +223,7 @@ class AsyncPrefixes(AsyncListings):
             timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
 
         Returns:
-            The number of deleted keys.
+            The number of deleted keys. It is a `LowerBound` if a request failed halfway, and a warning is then logged.
 
         Raises:
             BadRequest: `prefix` is empty, and `all` is not True.
@@ -231,4 +236,7 @@ class AsyncPrefixes(AsyncListings):
         if not prefix and not all:
             detail = "Invalid prefix: the prefix is empty. Nothing was deleted. To delete every key, pass all=True."
             raise BadRequest(detail, code="bad-parameter", parameter="prefix")
-        return await prefixes.delete(await self._open_store(), prefix, options, progress)
+        deleted = await prefixes.delete(await self._open_store(), prefix, options, progress)
+        if isinstance(deleted, LowerBound):
+            log.warning("The prefix is deleted, but the count of %d is a lower bound: a request failed.", deleted)
+        return deleted

@@ -6,13 +6,14 @@ A strong read never shows a holder whose session has ended. It first releases su
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
-from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
+from kvstore.backends.stalls import RequestInDoubt, StallLimit
 from kvstore.client.async_client import AsyncClient
-from kvstore.errors import KvstoreError, NotAllowed, NotApplied
+from kvstore.client.gateway_calls import store_of
+from kvstore.errors import KvstoreError, NotAllowed, NotApplied, OutcomeUnknown
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.entries import KeyEntry
 from kvstore.tools.consul.store.sessions import Sessions
@@ -65,29 +66,46 @@ class Reader:
                     raise GatewayError(500, f"Timeout: sessions that hold keys below {prefix!r} kept ending. Retry.")
 
     async def delete_prefix(self, prefix: str) -> None:
-        """Delete the keys with a prefix, one batch at a time.
-
-        A batch can use up a rate limit for longer than the timeout, so the delete waits while it makes progress.
-        """
+        """Delete the keys with a prefix, one batch at a time. Go on after a failure while that makes progress."""
         self._keys.refuse_reserved(prefix)
-        deleted = deleted_before_wait = 0
+        timeout_s = (await store_of(self._client)).timeout_s
+        stall = StallLimit(timeout_s)
+        may_have_deleted = False
+        after = None
         while True:
             try:
-                async for batch in self._batches(prefix):
+                async for batch in self._batches(prefix, after):
                     await self._release_ended(batch)  # This starts the lock-delays that are due.
-                    results = await self._client.batch([Delete(entry.key) for entry in batch])
-                    deleted += sum(not isinstance(result, NotApplied) for result in results)
-                    for result in results:
-                        if isinstance(result, KvstoreError):
-                            raise result
+                    results = await self._delete(prefix, batch, stall, RequestInDoubt(timeout_s))
+                    may_have_deleted |= not all(isinstance(result, NotApplied) for result in results)
+                    failures = [result for result in results if isinstance(result, KvstoreError)]
+                    if len(failures) < len(results):
+                        stall.note_progress()
+                    if failures:
+                        raise failures[0]
+                    after = batch[-1].key
                 return
+            except _PartialDelete:
+                raise
             except (GatewayError, KvstoreError) as error:
-                if not deleted:
+                if not may_have_deleted:
                     raise
-                if isinstance(error, GatewayError) or not is_rate_limited(error) or deleted == deleted_before_wait:
-                    raise _partial_delete_error(prefix, error) from error
-                deleted_before_wait = deleted
-                await asyncio.sleep(retry_after_s(error))
+                if isinstance(error, GatewayError) or not await stall.pause_after(error):
+                    raise _PartialDelete(prefix, error) from error
+
+    async def _delete(
+        self, prefix: str, batch: list[Entry], stall: StallLimit, request: RequestInDoubt
+    ) -> Sequence[object]:
+        """Delete one batch, and return the result for each key once no attempt can be on its way any more."""
+        key = None
+        while True:
+            try:
+                return await self._client.batch([Delete(entry.key) for entry in batch], idempotency_key=key)
+            except OutcomeUnknown as error:
+                if await request.has_ended(error):
+                    return [error]
+                if (key := error.idempotency_key) is None or not await stall.pause_after(error):
+                    raise _PartialDelete(prefix, error) from error
 
     @asynccontextmanager
     async def _listing_slot(self, consistency: Consistency) -> AsyncIterator[None]:
@@ -101,9 +119,9 @@ class Reader:
         finally:
             self._listing_slots[consistency].release()
 
-    async def _batches(self, prefix: str) -> AsyncIterator[list[Entry]]:
+    async def _batches(self, prefix: str, after: str | None) -> AsyncIterator[list[Entry]]:
         batch: list[Entry] = []
-        async for entry in self._client.list(prefix):
+        async for entry in self._client.list(prefix, after=after):
             if not entry.key.startswith(self._keys.prefix):
                 batch.append(entry)
             if len(batch) == DELETES_PER_BATCH:
@@ -148,8 +166,10 @@ class Reader:
         return bool(ended)
 
 
-def _partial_delete_error(prefix: str, error: GatewayError | KvstoreError) -> GatewayError:
-    """Return the error for a prefix delete that has stopped. The text of `error` would say that nothing was written."""
-    reason = error.code if isinstance(error, KvstoreError) else "timeout"
-    message = f"Partial delete: some keys below {prefix!r} may be gone, and others may remain ({reason})."
-    return GatewayError(403 if isinstance(error, NotAllowed) else 500, message)
+class _PartialDelete(GatewayError):
+    """The error for a prefix delete that has stopped. The text of its cause would say that nothing was written."""
+
+    def __init__(self, prefix: str, cause: GatewayError | KvstoreError) -> None:
+        reason = cause.code if isinstance(cause, KvstoreError) else "timeout"
+        message = f"Partial delete: some keys below {prefix!r} may be gone, and others may remain ({reason})."
+        super().__init__(403 if isinstance(cause, NotAllowed) else 500, message)

@@ -16,19 +16,20 @@ from contextlib import aclosing
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.api.limits import LIST_LIMIT_MAX, PREFIX_DELETE_TIMEOUTS
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level, quorum_size
 from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import Outcome
 from kvstore.server.http.admission.bulk_pacing import BUSY_STEP_KEYS
-from kvstore.server.http.handlers.multi_key.batch_run import prepare_deletes
+from kvstore.server.http.handlers.multi_key.batch_run import Result, prepare_deletes
 from kvstore.server.http.handlers.multi_key.listing import readable_page
+from kvstore.server.http.idempotency.keys import has_key
 from kvstore.server.http.idempotency.replication import FirstAttempt, not_replicated, time_left_s
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import NEEDS_STRONG
-from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.problems import Problem, overloaded
 from kvstore.server.http.responses.receipts import batch_receipt
 from kvstore.server.http.responses.response import REPLAYED, Response, json_response
 
@@ -68,7 +69,7 @@ async def delete(context: RequestContext) -> Response:
         async with aclosing(scan.pages()) as pages:
             async for sizes in pages:
                 async with context.service.overload.bulk.step(len(sizes), context.params.timeout_s):
-                    failures = await (await prepare_deletes(context, sizes)).delete_all(sizes)
+                    failures = await _delete_page(context, sizes)
                 deleted += len(sizes) - len(failures)
                 context.audit_entries = [{"deleted": deleted}]
                 if failures:
@@ -78,14 +79,32 @@ async def delete(context: RequestContext) -> Response:
     except Problem as problem:
         if not deleted:
             raise
+        bound = "at least " if problem.explicit_outcome == "unknown" else ""
         detail = (
-            f"Prefix delete interrupted ({problem.code}): {deleted:,} keys were deleted, and others may remain. "
+            f"Prefix delete interrupted ({problem.code}): {bound}{deleted:,} keys were deleted, and others may remain. "
             f"{problem.detail if problem.code == 'disk-full' else 'Send the same request again.'}"
         )
         raise Problem("outcome-unknown", detail, outcome="unknown", deleted=deleted) from None
     continuation = {} if scan.after is None else {"next": scan.after.decode()}
     receipt = batch_receipt(context.service.view, context.params.level, context.params.writes_needed)
     return json_response({"deleted": deleted, **continuation}, headers=f"KV-Receipt: {receipt}\r\n")
+
+
+async def _delete_page(context: RequestContext, sizes: dict[bytes, int]) -> list[Result]:
+    """Delete the keys of one page by the request's deadline, and return the failures. Raises Problem."""
+    params = context.params
+    # Without an idempotency key, a client cannot ask for a response that came too late.
+    deadline_s = context.started_s + params.timeout_s * (PREFIX_DELETE_TIMEOUTS if has_key(context) else 1)
+    if not sizes:
+        return []
+    if (left_s := deadline_s - asyncio.get_running_loop().time()) <= 0:
+        raise overloaded("Overloaded: finding the keys took all of the timeout. Nothing was deleted. Retry later.")
+    context.params = replace(params, timeout_s=min(params.timeout_s, left_s))
+    try:
+        run = await prepare_deletes(context, sizes)
+    finally:
+        context.params = params
+    return await run.delete_all(sizes)
 
 
 async def replicate_replayed(context: RequestContext, first: FirstAttempt) -> Response:
