@@ -55,6 +55,7 @@ _per_side_credentials = combine_options(
     is_flag=True,
     help="With --policies, go ahead even if TO loses history or a setting, or a policy loses its R + W > N.",
 )
+@option("--no-votes", is_flag=True, help="Leave out the votes, which need the lock permission in TO.")
 @option(
     "--accept-source",
     metavar="[ID]",
@@ -93,6 +94,7 @@ def copy_command(
     delete: bool,
     policies: bool,
     accept_loss: bool,
+    no_votes: bool,
     accept_source: str | None,
     into_promoted: bool,
     metrics: HostPort | None,
@@ -108,11 +110,11 @@ def copy_command(
       a backup           backup:PATH or NAME.kvbackup (any name works for FROM)
       etcd               etcd://a,b,c
 
-    Values, content types and TTLs are copied, and overwrite the same keys in TO. Versions, locks, fencing tokens, votes
-    and access tokens are not copied. Afterwards every key is compared, and the exit code is 9 if a key differs or was
-    rejected. To resume an interrupted copy, run the same command again. If FROM was replaced or has gone back to an
-    earlier state, or if TO was promoted with `kvstore promote`, the copy stops before it writes, with exit code 4. If
-    TO loses its data, the copy fills it again.
+    Values, content types and TTLs are copied, and overwrite the same keys in TO. Versions, locks, fencing tokens and
+    access tokens are not copied. Afterwards every key is compared, and the votes are copied. The exit code is 9 if a
+    key or a vote differs or was rejected. To resume an interrupted copy, run the same command again. If FROM was
+    replaced or has gone back to an earlier state, or if TO was promoted with `kvstore promote`, the copy stops before
+    it writes, with exit code 4. If TO loses its data, the copy fills it again.
 
     Policies and history go into a backup, and from a backup into a new file. Any other copy leaves out the history, and
     also the policies unless you pass --policies.
@@ -134,6 +136,8 @@ def copy_command(
         source, target = _parse_sides(
             source_text, target_text, files, credential_files, follow=follow, only_checks=only_checks
         )
+        if no_votes and target.kind == "backup" and not only_checks:
+            raise click.UsageError("--no-votes cannot be used if TO is a backup; pass it to a copy from the backup")
         report = run.CopyJob(
             source,
             target,
@@ -146,6 +150,7 @@ def copy_command(
             accepted_source=accept_source,
             with_policies=policies,
             accepts_loss=accept_loss,
+            with_votes=not no_votes,
             into_promoted=into_promoted,
             credential_files=credential_files,
         ).run()

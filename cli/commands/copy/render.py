@@ -22,6 +22,8 @@ def show_copy_report(report: CopyReport, output: str | None, *, only_checks: boo
         note(f"{difference}: the policy of {prefix!r}")
     if report.kept_policies:
         note("kvstore: policies that exist only in TO were kept; use --delete to remove them")
+    lost_votes = report.lost_votes
+    _show_differences(lost_votes, "the vote ")
     fields: dict[str, object] = {"keys": report.keys}
     if not only_checks:
         fields |= {"written": report.written, "deleted": report.deleted, "kept": kept.count, "refused": len(rejected)}
@@ -31,7 +33,16 @@ def show_copy_report(report: CopyReport, output: str | None, *, only_checks: boo
     if report.policies is not None:
         fields |= {"policies": report.policies, "different_policies": len(policy_problems)}
         fields |= {"policy_problems": policy_problems} if wants_json(output) else {}
+    if report.votes or lost_votes.count:
+        fields |= {"votes": report.votes, "different_votes": lost_votes.count}
+        fields |= {"vote_problems": lost_votes.examples} if wants_json(output) else {}
     show_fields(fields, output)
+    _require_complete(report, only_checks=only_checks)
+
+
+def _require_complete(report: CopyReport, *, only_checks: bool) -> None:
+    different, rejected = report.different, report.refused
+    policy_problems, lost_votes = report.different_policies, report.lost_votes
     if report.invalid_keys:
         raise CommandFailed(
             f"Keys left out: FROM has {report.invalid_keys}, which kvstore cannot read. Rename or delete them, or "
@@ -52,10 +63,16 @@ def show_copy_report(report: CopyReport, output: str | None, *, only_checks: boo
         raise CommandFailed(message if only_checks else message + advice, ExitCode.VIOLATION)
     if policy_problems:
         raise CommandFailed(f"FROM and TO differ in {len(policy_problems):,} of their policies", ExitCode.VIOLATION)
+    if lost_votes.count:
+        raise CommandFailed(
+            f"Votes left out: TO has refused {lost_votes.count:,} of the votes, or decided them otherwise. The keys "
+            "were copied. The token of TO needs the `lock` permission for votes. To copy without them, add --no-votes.",
+            ExitCode.VIOLATION,
+        )
 
 
-def _show_differences(differences: Differences) -> None:
+def _show_differences(differences: Differences, kind: str = "") -> None:
     for key, difference in differences.examples.items():
-        note(f"{difference}: {key!r}")
+        note(f"{difference}: {kind}{key!r}")
     if more := differences.count - len(differences.examples):
         note(f"and {more:,} more")

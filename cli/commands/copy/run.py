@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -54,18 +54,18 @@ from kvstore.tools.copy.report import CopyReport
 from kvstore.tools.copy.source_guard import SourceChanged, SourceGuard
 from kvstore.tools.copy.source_records import SourceRecords
 from kvstore.tools.copy.target_guard import TargetGuard
+from kvstore.tools.copy.votes import cluster_votes, copy_votes, local_votes
 from kvstore.tools.errors import describe_error, is_token_rejected, without_outcome
 from kvstore.tools.hidden_keys import InvalidKeys
 
 COMPLETE_STATUS = "the copy is complete"
 UNFINISHED_COPY_STATUS = "the copy is not complete; run the same command again to resume"
 UNFINISHED_BACKUP_STATUS = "the backup is not complete; run the same command again to start over"
-_NOT_COPIED = "history, versions, locks, fencing tokens, votes and access tokens are not copied"
+_NOT_COPIED = "history, versions, locks, fencing tokens and access tokens are not copied"
 SCOPE_NOTICE = f"copying values, content types and TTLs; policies (see --policies), {_NOT_COPIED}"
 POLICIES_SCOPE_NOTICE = f"copying values, content types, TTLs and policies; {_NOT_COPIED}"
 FULL_SCOPE_NOTICE = (
-    "copying values, content types, TTLs, policies and history; versions, locks, fencing tokens, votes and access "
-    "tokens are not copied"
+    "copying values, content types, TTLs, policies and history; versions, locks and access tokens are not copied"
 )
 HISTORY_LEFT_NOTICE = (
     "the backup has policies or history; to get both back, copy it without --prefix into a new file, or load it into a "
@@ -90,6 +90,7 @@ class CopyJob:
         accepted_source: str | None,
         with_policies: bool,
         accepts_loss: bool,
+        with_votes: bool,
         into_promoted: bool,
         credential_files: Mapping[str, str],
     ) -> None:
@@ -106,6 +107,7 @@ class CopyJob:
         """The value of --accept-source."""
         self.with_policies = with_policies
         self.accepts_loss = accepts_loss
+        self.with_votes = with_votes
         self.into_promoted = into_promoted
         self.credential_files = credential_files
         """The credential files on the command line, which the commands in error messages repeat."""
@@ -234,9 +236,9 @@ class CopyJob:
             signals.state.change_status = UNFINISHED_BACKUP_STATUS
             backup = await save_file(source.store, self.prefix, self.timeout_s, path, report, key)
         else:
-            report.print_line(POLICIES_SCOPE_NOTICE if self.with_policies else SCOPE_NOTICE)
+            report.print_line(POLICIES_SCOPE_NOTICE)
             signals.state.change_status = UNFINISHED_BACKUP_STATUS
-            backup = await save(source, path, report, key, with_policies=self.with_policies)
+            backup = await save(source, path, report, key)
             signals.state.change_status = (
                 "the backup is written, but was not compared with FROM; use --check to compare"
             )
@@ -278,25 +280,45 @@ class CopyJob:
                 await target_guard.run(copier.run, self._start_over)
                 self._report.written += restored
                 await self._find_hidden_keys(source, target)
+                await self._copy_votes(source, target)
             if self._report.is_complete:
                 checkpoint.delete()
                 signals.state.change_status = COMPLETE_STATUS
+
+    async def _copy_votes(self, source: CopySource, target: StoreEndpoint) -> None:
+        """Copy the votes. This comes last, because no watch reports the votes that are decided during a copy."""
+        if not self.with_votes:
+            return
+        report = self._report
+        async with AsyncExitStack() as stack:
+            if isinstance(source, BackupSource):
+                pages = source.votes()
+            elif self.source.kind == "cluster":
+                nodes = await stack.enter_async_context(self.source.nodes())
+                pages = cluster_votes(nodes, self.prefix, report.print_line)
+            else:
+                pages = local_votes(source, report.print_line)
+            await copy_votes(await stack.enter_async_context(aclosing(pages)), target, report)
 
     async def _start_over(self) -> None:
         self._report.print_line("TO was replaced, emptied or put back to an earlier state; copying all keys again")
         self._report.start_over()
 
     async def _restore_or_announce_scope(self, source: CopySource, target: StoreEndpoint) -> int:
-        """Say what the copy includes, and restore a backup with policies or history if the target is an empty file.
+        """Say what the copy includes, and restore a backup with more than keys if the target is an empty file.
 
         Return the number of restored keys.
         """
         notices = [POLICIES_SCOPE_NOTICE if self.with_policies else SCOPE_NOTICE]
         restored = None
-        if isinstance(source, BackupSource) and source.has_policies_or_history:
-            if isinstance(target.store, FileStore) and not self.prefix:
-                restored = await restore_into_file(source, target.store, self.timeout_s)
-            notices = [*notices, HISTORY_LEFT_NOTICE] if restored is None else [FULL_SCOPE_NOTICE]
+        if isinstance(source, BackupSource):
+            has_history = source.has_policies_or_history
+            if isinstance(target.store, FileStore) and not self.prefix and (has_history or source.has_votes_or_fences):
+                restored = await restore_into_file(source, target.store, self.timeout_s, with_votes=self.with_votes)
+            if restored is not None:
+                notices = [FULL_SCOPE_NOTICE]
+            elif has_history:
+                notices.append(HISTORY_LEFT_NOTICE)
         for notice in notices:
             self._report.print_line(notice)
         return restored or 0
@@ -332,6 +354,7 @@ class CopyJob:
             else:
                 await target_guard.run(copier.run, start_over)
             await self._find_hidden_keys(source, copier.target)
+            await self._copy_votes(source, copier.target)
         await on_caught_up()
         if report.is_complete:
             await guard.finish()

@@ -9,7 +9,7 @@ from functools import cached_property
 from msgspec.structs import replace
 
 from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
-from kvstore.api.paths import BATCH, COPY
+from kvstore.api.paths import BATCH, COPY, VOTES
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.errors import Overloaded
@@ -36,7 +36,7 @@ class BulkNodes(Nodes):
 
     async def send(self, request: Request, timeout_s: float) -> NodeResponse:
         only_reads = request.may_repeat if request.path == BATCH else request.is_read
-        if self.is_copy and not only_reads:
+        if self.is_copy and not only_reads and not request.path.startswith(VOTES):
             request = replace(request, headers={**request.headers, COPY: "true"})
         successes_seen = 0
         while True:

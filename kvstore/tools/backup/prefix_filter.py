@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
+from kvstore.cluster.model.locks.vote import VOTE_PREFIX
 from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, Policy, PolicyTable
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 
@@ -45,7 +46,7 @@ def policies_under(prefix: bytes, table: PolicyTable) -> dict[bytes, Policy]:
 
 
 class PrefixFilter:
-    """Keeps the keys with a prefix and their policies. With the empty prefix, it keeps everything."""
+    """Keeps the keys, votes and policies with a prefix. With the empty prefix, it keeps everything."""
 
     def __init__(self, prefix: str, moment_ms: int) -> None:
         self._prefix = prefix
@@ -57,7 +58,7 @@ class PrefixFilter:
             return entries
         kept = []
         for entry in entries:
-            if entry.key.startswith(prefix):
+            if entry.key.startswith((prefix, VOTE_PREFIX + prefix)):
                 kept.append(entry)
             elif entry.key == POLICIES_KEY:
                 if policies := policies_under(prefix, PolicyTable.decode(entry.value)):

@@ -5,22 +5,24 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Iterator, Sequence
-from functools import partial
 from itertools import takewhile
 from math import inf
 from pathlib import Path
 from time import monotonic
+
+from msgspec import msgpack
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.rules import validation
 from kvstore.backends.file.store import FileStore
 from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
-from kvstore.cluster.model.policies import POLICIES_KEY, PolicyTable
+from kvstore.cluster.model.locks.vote import VOTE_PREFIX, vote_key
+from kvstore.cluster.model.policies import POLICIES_KEY, Policy, PolicyTable
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.runtime.workers import in_batches
-from kvstore.errors import BadRequest
+from kvstore.errors import BadRequest, NotAllowed
 from kvstore.storage.ballot import ballot_of
 from kvstore.tools.backup.chain import chain_entries, chain_policies, in_blocks
 from kvstore.tools.backup.encryption import EncryptionKey
@@ -28,6 +30,7 @@ from kvstore.tools.backup.file import FRAME_BYTES, Backup, BackupHeader, BackupW
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.pairs import KeyState, Pages
 from kvstore.tools.copy.report import CopyReport
+from kvstore.tools.copy.votes import VotePages, local_votes, votes_in
 
 
 class BackupSource:
@@ -71,6 +74,15 @@ class BackupSource:
     def has_policies_or_history(self) -> bool:
         return any(entry.key.startswith(POLICY_AND_HISTORY_KEYS) for entry in self._internal())
 
+    @property
+    def has_votes_or_fences(self) -> bool:
+        has_fences = any(backup.trailer.fence for backup in self.chain)
+        return has_fences or any(entry.key.startswith(VOTE_PREFIX) for entry in self._internal())
+
+    async def votes(self) -> VotePages:
+        for block in in_blocks(self._internal()):
+            yield votes_in(block, self.prefix)
+
     def _internal(self) -> Iterator[SnapshotEntry]:
         return takewhile(lambda entry: entry.key < AFTER_INTERNAL_KEYS, chain_entries(self.chain))
 
@@ -93,19 +105,26 @@ def merge(source: BackupSource, path: Path, key: EncryptionKey | None = None) ->
         return writer.finish()
 
 
-async def restore_into_file(source: BackupSource, target: FileStore, timeout_s: float) -> int | None:
-    """Restore a whole backup with its policies and history into an empty file, and return the number of keys.
+async def restore_into_file(
+    source: BackupSource, target: FileStore, timeout_s: float, *, with_votes: bool
+) -> int | None:
+    """Restore a whole backup into an empty file, and return the number of keys.
 
     Return None if the file is not empty. Backup.check() must have been called on each backup.
     """
+
+    def entries() -> Iterator[SnapshotEntry]:
+        return (entry for entry in chain_entries(source.chain) if with_votes or not entry.key.startswith(VOTE_PREFIX))
+
     highest_version = max(backup.trailer.version for backup in source.chain)
-    return await target.backups(timeout_s).restore(partial(chain_entries, source.chain), highest_version)
+    highest_fence = max(backup.trailer.fence for backup in source.chain)
+    return await target.backups(timeout_s).restore(entries, highest_version, highest_fence)
 
 
 async def save_file(
     source: FileStore, prefix: str, timeout_s: float, path: Path, report: CopyReport, key: EncryptionKey | None
 ) -> Backup:
-    """Write a backup of an embedded file at one moment, with its policies and history."""
+    """Write a backup of an embedded file at one moment, with its votes, fencing tokens, policies and history."""
     async with source.backups(timeout_s).snapshot() as snapshot:
         with BackupWriter(path, BackupHeader(secrets.token_hex(16), snapshot.moment_ms), key, prefix) as writer:
             for block in in_blocks(snapshot.entries(prefix)):
@@ -113,7 +132,9 @@ async def save_file(
                 report.advance("copying", writer.trailer.keys)
                 await asyncio.sleep(0)  # The event loop must handle Ctrl-C.
             if count := snapshot.corrupt_records:
-                writer.trailer.omitted = (f"{count:,} records of policies or history, which are corrupt in the file",)
+                writer.trailer.omitted = (
+                    f"{count:,} records of policies, history, votes or locks, which are corrupt in the file",
+                )
             return writer.finish()
 
 
@@ -122,8 +143,6 @@ async def save(
     path: Path,
     report: CopyReport,
     key: EncryptionKey | None = None,
-    *,
-    with_policies: bool = False,
 ) -> Backup:
     """Write a backup of a store that does not support snapshots, encrypted with `key` if given.
 
@@ -133,8 +152,15 @@ async def save(
     offset_s = _monotonic_offset_s()
     version = ballot_of(now_ms, 0, 0)
     with BackupWriter(path, BackupHeader(secrets.token_hex(16), now_ms), key, source.prefix) as writer:
-        if with_policies and (policies := (await source.policies()).by_prefix):
+        if policies := await _readable_policies(source, report):
             writer.add_block([SnapshotEntry(POLICIES_KEY, version, PolicyTable.starting_at(now_ms, policies).encode())])
+        async for votes in local_votes(source, report.print_line):
+            writer.add_block(
+                [
+                    SnapshotEntry(vote_key(name), version, msgpack.encode(vote), expires_at_ms=vote.expires_at_ms)
+                    for name, vote in votes.items()
+                ]
+            )
         async for page in source.pages():
             block = []
             for item in page:
@@ -148,6 +174,14 @@ async def save(
             report.written = writer.trailer.keys
             report.advance("copying", report.written)
         return writer.finish()
+
+
+async def _readable_policies(source: StoreEndpoint, report: CopyReport) -> dict[bytes, Policy]:
+    try:
+        return (await source.policies()).by_prefix
+    except NotAllowed:
+        report.print_line("policies are not copied, because the user of FROM may not read them")
+        return {}
 
 
 def _monotonic_offset_s() -> float:

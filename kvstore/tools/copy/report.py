@@ -34,9 +34,12 @@ class Differences:
         """Count the keys that differ between source and target, except for keys that are about to expire."""
         for pair in pairs:
             if (difference := pair.difference) and not pair.is_expiring:
-                self.count += 1
-                if self.count <= EXAMPLES_MAX:
-                    self.examples[pair.key] = difference
+                self.add_one(pair.key, difference)
+
+    def add_one(self, name: str, difference: str) -> None:
+        self.count += 1
+        if self.count <= EXAMPLES_MAX:
+            self.examples[name] = difference
 
 
 @dataclass
@@ -70,6 +73,10 @@ class CopyReport:
     """How the target's policy differs, by prefix."""
     kept_policies: list[str] = field(default_factory=list)
     """The prefixes whose policy exists only in the target and was not removed."""
+    votes: int = 0
+    """The number of the source's votes that have the same decision in the target."""
+    lost_votes: Differences = field(default_factory=Differences)
+    """The source's other votes."""
 
     @property
     def is_complete(self) -> bool:

@@ -54,7 +54,6 @@ class BackupRules(WriteRules):
             self.command("backup", path, *options, "-o", "json")
         else:
             self.command("copy", self.store.address, path, *options, "-o", "json")
-            backup.model.votes.clear()  # The backup of a file has only keys, policies and history.
         self.chain = [*self.chain, backup] if is_incremental else [backup]
         if is_incremental and self.dice.chance(0.5):
             self.copy_from_backup()
@@ -121,6 +120,11 @@ class BackupRules(WriteRules):
         )
         with self.visiting(target):
             self.check(self.model.policies, self.client.policies)
+            for name, vote in backup.model.votes.items():
+                if not backup.model.vote_expiries[name]:
+                    copied = self.succeed(self.client.vote_result, name)
+                    expected = vote["winner"] if name.startswith(prefix) else None
+                    self.compare("the winner of a copied vote", expected, copied and copied.winner)
             self.succeed(self.client.close)
 
     @step(when=lambda self: self.chain, weight=0.3, has_caller=False)
