@@ -8,13 +8,14 @@ import click
 
 from kvstore.cli.commands.history.render import read_newest, show_changes, show_diffs, show_json
 from kvstore.cli.common.connect import with_client
+from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.options import refuse_inherited_fence
 from kvstore.cli.common.options import KEY, DashArgumentCommand, option, timed_store_options
 from kvstore.cli.common.terminal.confirmation import confirm, yes_option
 from kvstore.cli.common.terminal.output import show_fields, wants_json
 from kvstore.cli.common.times import PAST_TIME
-from kvstore.values import HistoryGap
+from kvstore.values import HistoryGap, LowerBound
 
 
 @click.command("history", cls=DashArgumentCommand)
@@ -50,8 +51,8 @@ def history_command(
       kvstore history --prefix P [--since TIME]  list the changes under a prefix
 
     The newest change comes first. For KEY, the JSON output has the complete values instead of diffs. Changes are
-    recorded only after `kvstore policy set` has turned history on. With --prefix, the command warns if changes may be
-    missing.
+    recorded only after `kvstore policy set` has turned history on. With --prefix, the exit code is 1 if changes may be
+    missing, because history was off, or entries were trimmed or erased.
     """
     refuse_inherited_fence("A request for history")
     if erase and (limit is not None or since is not None):
@@ -82,6 +83,10 @@ def _list_changes(options: CliOptions, prefix: str, since: datetime | None, limi
         ),
     )
     show_changes(changes, gaps, options.output)
+    # The newest changes are all there if every gap ends before the oldest of them.
+    oldest = changes[-1].time if len(changes) == limit else None
+    if any(oldest is None or gap.until is None or gap.until > oldest for gap in gaps):
+        raise CommandFailed("Incomplete history: changes may be missing from the list, for the reasons above.")
 
 
 def _erase_key(options: CliOptions, key: str, *, yes: bool) -> None:
@@ -98,4 +103,5 @@ def _erase_prefix(options: CliOptions, prefix: str, *, yes: bool) -> None:
         confirm(f"Erase the history of {keys}, including deleted keys? This cannot be undone.")
     change = f"erasing the history of {keys}"
     erased = with_client(options, lambda client: client.erase_prefix_history(prefix, timeout=options.timeout), change)
-    show_fields({"prefix": prefix, "erased": erased}, options.output)
+    bound = {"is_lower_bound": True} if isinstance(erased, LowerBound) else {}
+    show_fields({"prefix": prefix, "erased": int(erased), **bound}, options.output)

@@ -17,6 +17,7 @@ from kvstore.api.rules import validation
 from kvstore.backends.arguments import optional, to_int, to_replica_count, to_seconds, to_text, to_unix_ms, to_version
 from kvstore.backends.history import ChangesPage, HistoryPage, HistoryStore, PlanPage, PolicyResult
 from kvstore.backends.optional_members import history_store_of
+from kvstore.backends.stalls import RequestInDoubt, StallLimit
 from kvstore.client.methods.history_gaps import GapHandler, GapReporter
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, without_idempotency_key
@@ -31,6 +32,7 @@ from kvstore.values import (
     Duration,
     HistoryChange,
     HistoryEntry,
+    LowerBound,
     MaybeVersioned,
     Policies,
     Policy,
@@ -232,7 +234,7 @@ class AsyncHistory(AsyncKeys):
             timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
 
         Returns:
-            The number of erased entries.
+            The number of erased entries. It is a `LowerBound` if the call went on after a request had failed halfway.
 
         Raises:
             Unsupported: The store lacks this feature, as etcd does.
@@ -241,21 +243,32 @@ class AsyncHistory(AsyncKeys):
         """
         prefix = _to_prefix(prefix)
         store = await self._history_store(timeout)
+        timeout_s = optional(to_seconds, "timeout", timeout) or (await self._open_store()).timeout_s
+        stall = StallLimit(timeout_s)
         total = 0
+        is_exact = True
         after = None
         while True:
             try:
                 erased, after = await store.erase_prefix(prefix, after)
             except KvstoreError as error:
-                if not total:
+                if isinstance(error, OutcomeUnknown):
+                    may_go_on = await RequestInDoubt(timeout_s).has_ended(error)
+                    is_exact = False
+                else:
+                    may_go_on = after is not None or not is_exact
+                if may_go_on and await stall.pause_after(error):
+                    continue
+                if not total and (is_exact or isinstance(error, OutcomeUnknown)):
                     raise
                 raise OutcomeUnknown(
                     f"Erasure incomplete ({error.code}): at least {total:,} entries were erased, and others may "
                     "remain. Erase the history of the prefix again."
                 ) from error
             total += erased
+            stall.note_progress()
             if after is None:
-                return total
+                return total if is_exact else LowerBound(total)
 
     async def set_policy(
         self,

@@ -86,7 +86,7 @@ def test_policy_set_turns_history_off_only_on_request_and_the_list_of_changes_sh
 
     incomplete = cli(*listing)
     (gap,) = incomplete.json()["gaps"]
-    assert (incomplete.code, gap["reason"], gap["key"], gap["is_prefix"]) == (0, "off", "gap/", True)
+    assert (incomplete.code, gap["reason"], gap["key"], gap["is_prefix"]) == (1, "off", "gap/", True)
     assert f"changes under 'gap/' up to {gap['until']} may be missing" in incomplete.err
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from tests.specification.comparison import require
@@ -61,7 +62,10 @@ class HistoryCommandRules(CommandClient):
         if isinstance(changes, Refused):
             self.check_command(changes, "history", *arguments)
         elif changes and not (since and any(self.model.may_be_dated_before(each, since) for each in changes)):
-            shown = parse(self.command("history", *arguments).output).changes
+            result = self.command("history", *arguments, code=None)
+            has_gaps = "gaps" in json.loads(result.output)
+            self.compare("the exit code of `kvstore history --prefix`", int(has_gaps), result.code)
+            shown = parse(result.output).changes
             times = [each.time for each in shown]
             require(times == sorted(times, reverse=True), "`kvstore history` does not start with the newest", shown)
             expected = [
@@ -72,7 +76,8 @@ class HistoryCommandRules(CommandClient):
             self.compare("`kvstore history --prefix`", expected, sorted(shown, key=lambda each: each.key))
             limit = self.dice.randint(1, len(shown))
             newest = [{"time": time} for time in times[:limit]]
-            self.check_command({"changes": newest}, "history", *arguments, *flags(limit=limit))
+            result = self.command("history", *arguments, *flags(limit=limit), code=None if has_gaps else 0)
+            self.compare("`kvstore history --limit`", {"changes": newest}, parse(result.output))
 
     @step(when=had_policy)
     def erase_history_command(self) -> None:
