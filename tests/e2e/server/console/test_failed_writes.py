@@ -212,17 +212,29 @@ def test_retry_of_a_delete_recognises_its_write_and_spares_a_later_one(
     assert stored(cluster, key).body == b"later"
 
 
-@pytest.mark.parametrize(
-    ("ask", "result"), [(ask_to_restore, "Restored."), (ask_to_delete_folder, "The folder has no keys.")]
-)
 @pytest.mark.extended
-def test_retry_of_a_restore_or_a_folder_delete_succeeds(
-    page: Page, cluster: ClusterHarness, relay: Relay, key: str, ask: Callable[..., str], result: str
-) -> None:
+def test_retry_of_a_restore_succeeds(page: Page, cluster: ClusterHarness, relay: Relay, key: str) -> None:
     lose_next_response(relay)
-    click(page, ask(page, cluster, key))
+    click(page, ask_to_restore(page, cluster, key))
     expect_unknown(page)
     click(page, "Try again")
+    expect(page.get_by_role("status")).to_have_text("Restored.")
+
+
+HALF_DELETED = http_error(504, json.dumps({"code": "outcome-unknown", "outcome": "unknown", "deleted": 1}))
+
+
+@pytest.mark.parametrize(
+    ("response", "result"),
+    [(PROXY_ERROR, "Deleted 1 key."), (HALF_DELETED, "Deleted at least 1 key.")],
+    ids=["lost", "half"],
+)
+@pytest.mark.extended
+def test_folder_delete_goes_on_after_a_failed_request(
+    page: Page, cluster: ClusterHarness, relay: Relay, key: str, response: bytes, result: str
+) -> None:
+    lose_next_response(relay, response)
+    click(page, ask_to_delete_folder(page, cluster, key))
     expect(page.get_by_role("status")).to_have_text(result)
 
 

@@ -1,16 +1,68 @@
 // The page that deletes all keys of a folder and its subfolders, after a confirmation.
 
-import { get, timeout } from "./api.js";
+import { get, sleep, timeout } from "./api.js";
 import { showLateFailure } from "./dialog.js";
 import { alertCard, button, code, confirmRow, h, keyName, note, p, pageUrl, row, statusCard } from "./dom.js";
 import { breadcrumbs } from "./folders.js";
 import { count } from "./format.js";
-import { writeOnce } from "./writes.js";
+import { newIdempotencyKey, writeOnce } from "./writes.js";
 
 /** A plan for this time describes the policies that are in force now, whatever the browser's clock says. */
 const END_OF_TIME = "9999-01-01T00:00:00Z";
 
-const remove = (path, query) => writeOnce("DELETE", path, query);
+/** A request of a prefix delete ends within twice its timeout. */
+const REQUEST_MS_MAX = 2000 * parseFloat(timeout);
+
+/** A count or a deletion gives up when its requests have failed for this long, without any progress. */
+const STALL_MS = 30_000;
+const PAUSE_MS = 500;
+
+/** Return a function that pauses after a failure, or throws it if it is lasting or if the work has stalled. */
+function stallLimit(isWanted) {
+  let giveUpAtMs;
+  return async (problem) => {
+    giveUpAtMs ??= performance.now() + STALL_MS;
+    const isTransient = problem.isUnknown || [429, 503, 504].includes(problem.status);
+    if (!isTransient || performance.now() > giveUpAtMs) throw problem;
+    await sleep(PAUSE_MS);
+    if (!isWanted()) throw problem;
+  };
+}
+
+/** Count one part of the folder. The first request is not repeated, so that an outage is reported soon. */
+async function countPart(query, pauseAfter) {
+  for (;;) {
+    try {
+      const { count: keys, next } = await get("/v1/count", query);
+      return { keys, next };
+    } catch (problem) {
+      if (!query.after) throw problem;
+      await pauseAfter(problem);
+    }
+  }
+}
+
+/**
+ * Delete one part of the folder. `isLowerBound` means that a request has failed halfway, so `keys` may be too low.
+ * A request in doubt could delete keys that are written later, so it is repeated with its key until it has ended.
+ */
+async function deletePart(query, pauseAfter, hasBegun) {
+  let [key, endsByMs, isLowerBound] = [newIdempotencyKey(), Infinity, false];
+  for (;;) {
+    try {
+      const { deleted, next } = await writeOnce("DELETE", "/v1/kv", query, undefined, key);
+      return { keys: deleted, next, isLowerBound };
+    } catch (problem) {
+      const { deleted, code: errorCode } = problem.fields;
+      if (deleted) return { keys: deleted, next: query.after, isLowerBound: true };
+      hasBegun ||= problem.isUnknown;
+      if (!hasBegun) throw problem;
+      await pauseAfter(problem);
+      if (errorCode === "outcome-unknown") endsByMs = Math.min(endsByMs, performance.now() + REQUEST_MS_MAX);
+      if (performance.now() > endsByMs) [key, endsByMs, isLowerBound] = [newIdempotencyKey(), Infinity, true];
+    }
+  }
+}
 
 export function deleteFolderPage({ prefix = "" }) {
   const page = location.hash;
@@ -21,22 +73,23 @@ export function deleteFolderPage({ prefix = "" }) {
   };
   const back = () => (location.hash = pageUrl("keys", { prefix }));
 
-  /** Repeat a request for each part of the folder while this page is open. Return the sum of a response field. */
-  const sumOverFolder = async (request, path, field, describeProgress) => {
-    let total = 0;
-    let after = "";
+  /** Count or delete each part of the folder while this page is open. Return the number of keys, and it as a text. */
+  const sumOverFolder = async (runPart, describeProgress) => {
+    let [total, after, bound] = [0, "", ""];
     do {
-      show(note(describeProgress(count(total, "key"))));
-      const response = await request(path, { prefix, after, consistency: "strong", timeout });
-      total += response[field];
-      after = response.next;
+      show(note(describeProgress(bound + count(total, "key"))));
+      const query = { prefix, after, consistency: "strong", timeout };
+      const part = await runPart(query, stallLimit(() => content.isConnected), Boolean(total || after));
+      total += part.keys;
+      after = part.next;
+      if (part.isLowerBound) bound = "at least ";
     } while (after !== undefined && content.isConnected);
-    return total;
+    return { total, text: bound + count(total, "key") };
   };
   const fail = (title, ...reasons) => show(alertCard(title, reasons, row(button("Try again", ask))));
   const ask = async () => {
     try {
-      const total = await sumOverFolder(get, "/v1/count", "count", (keys) => `Counting: ${keys} so far…`);
+      const { total } = await sumOverFolder(countPart, (keys) => `Counting: ${keys} so far…`);
       if (!total) return show(statusCard("The folder has no keys."));
       const actions = confirmRow(`Delete ${count(total, "key")}`, deleteAll, back);
       const scope = p("This deletes every key that starts with ", keyName(prefix), ", including any added meanwhile.");
@@ -48,7 +101,7 @@ export function deleteFolderPage({ prefix = "" }) {
   const deleteAll = async () => {
     try {
       const progress = (keys) => `Deleting: ${keys} so far. Leaving this page stops the deletion.`;
-      show(statusCard(`Deleted ${count(await sumOverFolder(remove, "/v1/kv", "deleted", progress), "key")}.`));
+      show(statusCard(`Deleted ${(await sumOverFolder(deletePart, progress)).text}.`));
     } catch (problem) {
       const title = problem.isUnknown ? "Outcome unknown" : "Cannot delete the whole folder";
       fail(title, p(problem.message), p("Some or all keys may have been deleted. Try again to count the rest."));

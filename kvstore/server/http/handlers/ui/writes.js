@@ -8,7 +8,7 @@ import { readKey } from "./store.js";
 const REMEMBERED_MS = 9 * 60_000;
 
 /** `crypto.randomUUID` is not available without HTTPS. */
-const newIdempotencyKey = () => `console-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`;
+export const newIdempotencyKey = () => `console-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`;
 
 /**
  * Send a strong write, and return the JSON body of the response. Throws Problem if it fails.
