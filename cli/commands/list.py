@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import partial
 from typing import Any
 
 import click
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import snapshots
 from kvstore.backends.arguments import to_list_options
+from kvstore.backends.stalls import StallLimit
 from kvstore.backends.store import CallOptions, Store
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.options import refuse_inherited_fence
@@ -50,9 +52,12 @@ def list_command(
         remaining = limit or sys.maxsize
         position = after
         is_empty = True
+        stall = StallLimit(call_options.timeout_s or store.timeout_s)
         with RowStream("keys", columns, options.output) as rows:
             while remaining > 0:
-                page = await store.page(prefix, position, min(remaining, LIST_LIMIT_MAX), call_options)
+                page = await stall.read(
+                    partial(store.page, prefix, position, min(remaining, LIST_LIMIT_MAX), call_options)
+                )
                 if page.entries or (page.next is None and is_empty):  # An empty page would repeat the table's header.
                     rows.add([_row(entry) for entry in page.entries])
                     is_empty = False

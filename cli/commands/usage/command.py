@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import click
 from msgspec.structs import replace
 
+from kvstore.backends.stalls import StallLimit
 from kvstore.backends.store import CallOptions, Store
 from kvstore.cli.commands.usage.render import show_report
 from kvstore.cli.commands.usage.report import UsageReport
@@ -48,8 +51,9 @@ def usage_command(options: CliOptions, *, prefix: str, depth: int, delimiter: st
 
     async def measure(store: Store, call_options: CallOptions) -> None:
         query = UsageQuery(prefix, depth, delimiter)
+        stall = StallLimit(call_options.timeout_s or store.timeout_s)
         while True:
-            report.add(page := await store.usage_page(query, timeout_s=call_options.timeout_s))
+            report.add(page := await stall.read(partial(store.usage_page, query, timeout_s=call_options.timeout_s)))
             if page.next is None:
                 return
             total = report.total
