@@ -31,11 +31,11 @@ from kvstore.server.http.parsing.listed_ranges import listed_ranges
 from kvstore.server.http.parsing.parameters import ANY_DEFAULTS, QueryParams
 from kvstore.server.http.parsing.policy_defaults import KeyUse, policy_defaults
 from kvstore.server.http.pipeline.errors import PATHS_WITH_RECEIPT, render_problem, unexpected_error_problem
+from kvstore.server.http.pipeline.policy_causes import PolicyCauses
 from kvstore.server.http.pipeline.retries import IdempotencyState
 from kvstore.server.http.pipeline.route import Route
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import AnyRequest, FastRequest
-from kvstore.server.http.responses.policy_causes import PolicyCauses
 from kvstore.server.http.responses.problems import Problem, adjust_for_overload, warn_of_earlier_attempt
 from kvstore.server.http.responses.response import LARGE_BODY_BYTES, Response
 from kvstore.server.metrics import INVALID_OPERATION

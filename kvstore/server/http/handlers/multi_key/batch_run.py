@@ -63,9 +63,9 @@ from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.parsing.policy_defaults import KeyUse
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.policy_causes import PolicyCauses
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.responses.failures import failure_problem, key_problem, version_lost_problem
-from kvstore.server.http.responses.policy_causes import PolicyCauses
 from kvstore.server.http.responses.problems import (
     Problem,
     ProblemField,
