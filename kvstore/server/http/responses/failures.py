@@ -37,7 +37,6 @@ RETRY_WITH_SAME_KEY = (
     "The write may have been applied, or may still be. To find out, retry with the same Idempotency-Key."
 )
 """The advice in the error response to a write that has an idempotency key and an unknown outcome."""
-NEEDS_STRONG = "a policy keeps the history of these keys, so they accept only strong writes; nothing was written"
 TOO_BUSY = "all nodes are up, but the cluster was too busy to finish this request in time"
 RETRY_AFTER_S_MAX = 5.0
 """The longest delay that is suggested after a queue has rejected a request. One slow write can inflate a queue's

@@ -10,12 +10,14 @@ The request's `w` also applies to the keys that it finds deleted, because a repl
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.api.failures.policy_errors import history_needs_strong_error
 from kvstore.api.limits import LIST_LIMIT_MAX, PREFIX_DELETE_TIMEOUTS
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level, quorum_size
@@ -28,7 +30,6 @@ from kvstore.server.http.idempotency.keys import has_key
 from kvstore.server.http.idempotency.replication import FirstAttempt, not_replicated, time_left_s
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import NEEDS_STRONG
 from kvstore.server.http.responses.problems import Problem, overloaded
 from kvstore.server.http.responses.receipts import batch_receipt
 from kvstore.server.http.responses.response import REPLAYED, Response, json_response
@@ -60,8 +61,9 @@ async def delete(context: RequestContext) -> Response:
             "prefix", "the prefix is empty, so nothing was deleted; to delete every key, add all=true"
         )
     prefix = context.params.prefix.encode()
-    if context.params.level is not Level.STRONG and context.service.cluster.has_history_under(prefix):
-        raise invalid_parameter("consistency", NEEDS_STRONG)
+    with_history = context.service.view.policies.table.history_limits_under(prefix)
+    if context.params.level is not Level.STRONG and with_history:
+        raise history_needs_strong_error(min(with_history))
     await context.read_body(0)
     scan = _PrefixScan(context)
     deleted = 0
@@ -75,19 +77,28 @@ async def delete(context: RequestContext) -> Response:
                 if failures:
                     worst = max(failures, key=lambda result: result["outcome"] == "unknown")
                     outcome: Outcome = "unknown" if worst["outcome"] == "unknown" else "not-applied"
-                    raise Problem(str(worst["code"]), str(worst["detail"]), outcome=outcome)
+                    raise Problem(str(worst["code"]), str(worst["detail"]), outcome=outcome, **_policy_field(worst))
     except Problem as problem:
         if not deleted:
             raise
+        if causes := context.policy_causes():
+            causes.explain_outage(problem)
+        policy = _policy_field(problem.fields)
+        cause = f"It could not meet the policy of the prefix {policy['policy']!r}. " if policy else ""
         bound = "at least " if problem.explicit_outcome == "unknown" else ""
         detail = (
             f"Prefix delete interrupted ({problem.code}): {bound}{deleted:,} keys were deleted, and others may remain. "
-            f"{problem.detail if problem.code == 'disk-full' else 'Send the same request again.'}"
+            f"{problem.detail if problem.code == 'disk-full' else f'{cause}Send the same request again.'}"
         )
-        raise Problem("outcome-unknown", detail, outcome="unknown", deleted=deleted) from None
+        raise Problem("outcome-unknown", detail, outcome="unknown", deleted=deleted, **policy) from None
     continuation = {} if scan.after is None else {"next": scan.after.decode()}
     receipt = batch_receipt(context.service.view, context.params.level, context.params.writes_needed)
     return json_response({"deleted": deleted, **continuation}, headers=f"KV-Receipt: {receipt}\r\n")
+
+
+def _policy_field(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the field `policy` of an error, or nothing if no policy has caused it."""
+    return {"policy": fields["policy"]} if "policy" in fields else {}
 
 
 async def _delete_page(context: RequestContext, sizes: dict[bytes, int]) -> list[Result]:

@@ -96,6 +96,7 @@ async def test_size_limit_and_history_name_their_policy(node: HttpNode) -> None:
         ("POST", paths.TXN, put, "p/"),
         ("DELETE", "/v1/kv/p/h/k?consistency=weak", {}, "p/h/"),
         ("POST", "/v1/incr/p/h/k?consistency=weak", {}, "p/h/"),
+        ("DELETE", "/v1/kv?prefix=p/&consistency=weak", {}, "p/h/"),
     ):
         error = error_of(await node.request(method, target, **body))
         assert (error.get("policy"), f"policy of the prefix {prefix!r}" in error["detail"]) == (prefix, True), target
