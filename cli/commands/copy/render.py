@@ -63,6 +63,12 @@ def _require_complete(report: CopyReport, *, only_checks: bool) -> None:
         raise CommandFailed(message if only_checks else message + advice, ExitCode.VIOLATION)
     if policy_problems:
         raise CommandFailed(f"FROM and TO differ in {len(policy_problems):,} of their policies", ExitCode.VIOLATION)
+    if report.has_unread_votes:
+        raise CommandFailed(
+            "Votes left out: FROM has votes, which only a token with `read` and `lock` for all keys can list. The keys "
+            "were copied. Use such a token, or add --no-votes.",
+            ExitCode.VIOLATION,
+        )
     if lost_votes.count:
         raise CommandFailed(
             f"Votes left out: TO has refused {lost_votes.count:,} of the votes, or decided them otherwise. The keys "

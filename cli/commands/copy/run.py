@@ -295,7 +295,7 @@ class CopyJob:
                 pages = source.votes()
             elif self.source.kind == "cluster":
                 nodes = await stack.enter_async_context(self.source.nodes())
-                pages = cluster_votes(nodes, self.prefix, report.print_line)
+                pages = cluster_votes(source, nodes, report)
             else:
                 pages = local_votes(source, report.print_line)
             await copy_votes(await stack.enter_async_context(aclosing(pages)), target, report)

@@ -77,6 +77,8 @@ class CopyReport:
     """The number of the source's votes that have the same decision in the target."""
     lost_votes: Differences = field(default_factory=Differences)
     """The source's other votes."""
+    has_unread_votes: bool = False
+    """Whether the source is known to have votes that its token may not list."""
 
     @property
     def is_complete(self) -> bool:

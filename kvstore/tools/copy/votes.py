@@ -7,16 +7,19 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterable
 from functools import partial
+from http import HTTPStatus
 
 import msgspec
+from msgspec.structs import replace
 
-from kvstore.api.bodies.snapshot_pages import NEEDS_PERMISSION
+from kvstore.api.bodies.snapshot_pages import NEEDS_PERMISSION, SnapshotPage
 from kvstore.api.limits import TTL_S_MIN
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.engines.store import EngineStore
 from kvstore.backends.file.store import FileStore
 from kvstore.cluster.model.locks.vote import VOTE_PREFIX, VoteDecision, vote_key
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
+from kvstore.cluster.model.usage import KEYS, VOTES, UsageQuery
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import NotAllowed
@@ -56,33 +59,41 @@ async def local_votes(source: StoreEndpoint, warn: Callable[[str], None]) -> Vot
         yield votes
 
 
-class _VoteDownload(SnapshotDownload):
-    """Reads only the pages of a snapshot that have votes, which no transaction can change."""
-
-    async def votes(self, prefix: str) -> VotePages:
-        first = vote_key(prefix)
-        after: bytes | None = first[:-1] + bytes([first[-1] - 1])  # A page starts after its cursor.
-        while after is not None and (after < first or after.startswith(first)):
-            page = await self._fetch_page(after)
-            self.omitted.update(page.lacks)
-            yield votes_in(page.entries, prefix)
-            after = page.next
+class _SinglePage(SnapshotDownload):
+    async def read(self, after: bytes) -> SnapshotPage:
+        """Read one page from a new snapshot, which is then deleted. A slow target would outlast a shared one."""
+        async with self:
+            return await self._fetch_page(after)
 
 
-async def cluster_votes(nodes: Nodes, prefix: str, warn: Callable[[str], None]) -> VotePages:
-    """Yield the votes of a cluster, which only a snapshot can list."""
-    notice = "votes are not copied, because the token of FROM needs `read` and `lock` for all keys to list them"
-    download = _VoteDownload(nodes)
-    try:
-        async with download:
-            async for votes in download.votes(prefix):
-                yield votes
-    except NotAllowed as error:
-        if error.status != 403:
-            raise
-        warn(notice)
-    if any(NEEDS_PERMISSION in note for note in download.omitted):
-        warn(notice)
+async def cluster_votes(source: StoreEndpoint, nodes: Nodes, report: CopyReport) -> VotePages:
+    """Yield the votes of a cluster, which only a snapshot can list. Report it if the token may not read them."""
+    first = vote_key(source.prefix)
+    after: bytes | None = first[:-1] + bytes([first[-1] - 1])  # A page starts after its cursor.
+    while after is not None and (after < first or after.startswith(first)):
+        try:
+            page = await source.retry(partial(_SinglePage(nodes).read, after))
+        except NotAllowed as error:
+            if error.status != HTTPStatus.FORBIDDEN:
+                raise
+            page = None
+        if page is None or any(NEEDS_PERMISSION in note for note in page.lacks):
+            report.print_line("votes are not copied, because the token of FROM lacks `read` or `lock` for all keys")
+            report.has_unread_votes = (page is not None and not source.prefix) or await _has_own_votes(source)
+            return
+        yield votes_in(page.entries, source.prefix)
+        after = page.next
+
+
+async def _has_own_votes(source: StoreEndpoint) -> bool:
+    """Return True if the usage of a cluster shows votes under the prefix that the token may use."""
+    query = UsageQuery(source.prefix)
+    while True:
+        page = await source.retry(partial(source.store.usage_page, query, timeout_s=ATTEMPT_TIMEOUT_S))
+        counted = {kind for kind, amount in page.kinds.items() if amount.count}
+        if page.next is None or counted & {VOTES, KEYS}:  # Votes are measured before keys.
+            return VOTES in counted
+        query = replace(query, cursor=page.next)
 
 
 async def copy_votes(pages: VotePages, target: StoreEndpoint, report: CopyReport) -> None:
@@ -102,7 +113,11 @@ async def copy_votes(pages: VotePages, target: StoreEndpoint, report: CopyReport
             timeout_s=timeout_s,
         )
         if (decided.winner, decided.value) != (winner.candidate, msgspec.json.decode(winner.value)):
-            return "decided otherwise in the target"
+            if not report.follows:
+                return "decided otherwise in the target"
+            # A failover can decide a vote twice. Nothing can undo that, so it must not prevent the switch back.
+            report.print_line(f"the vote {name!r} was decided otherwise in TO, which keeps its own winner")
+            return None
         report.votes += 1
         return None
 

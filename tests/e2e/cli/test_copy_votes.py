@@ -73,6 +73,28 @@ def test_vote_that_the_target_has_decided_otherwise_fails_the_copy(copy: Cli, tm
     assert copy("copy", source, target, "--no-votes").code == ExitCode.DONE
 
 
+@pytest.mark.extended
+def test_votes_that_a_token_may_not_copy_fail_the_copy(copy: Cli, tmp_path: Path) -> None:
+    (tmp_path / "root").write_text(root := token_hex(32))
+    with ClusterHarness(tmp_path, 1, replicas=1, flags=["--root-token-file", str(tmp_path / "root")]) as cluster:
+        admin, node = Cli(cluster.endpoints, {"KVSTORE_TOKEN": root}), cluster.endpoints[0]
+
+        def exit_code(grants: str, *arguments: str) -> int:
+            allowed = (f"--allow={grant}" for grant in grants.split())
+            token = admin("token", "create", token_hex(4), *allowed).out.decode().strip()
+            return copy("copy", *arguments, KVSTORE_TOKEN=token).code
+
+        file = str(tmp_path / "app.db")
+        assert exit_code("read", node, file) == ExitCode.DONE
+        assert admin("vote", "shop/order", "ship").code == ExitCode.DONE
+        assert exit_code("read:mail/ lock:mail/", node, file, "--prefix=mail/") == ExitCode.DONE
+        assert exit_code("read:shop/ lock:shop/", node, file, "--prefix=shop/") == ExitCode.VIOLATION
+        assert exit_code("read", node, file) == ExitCode.VIOLATION
+        assert exit_code("read", node, file, "--no-votes") == ExitCode.DONE
+        assert exit_code("read lock", node, file) == ExitCode.DONE
+        assert exit_code("read write", file, node) == ExitCode.VIOLATION
+
+
 @pytest.mark.parametrize("kind", ["file", pytest.param("cluster", marks=pytest.mark.extended)])
 def test_restored_file_rejects_the_fencing_tokens_of_the_original(kind: str, copy: Cli, tmp_path: Path) -> None:
     backup = str(tmp_path / "monday.kvbackup")
