@@ -51,3 +51,17 @@ def test_tools_with_prefixes_that_need_all_replicas(tmp_path: Path) -> None:
                     method(f"{prefix}1", timeout=1)
         for arguments in (("list",), ("count",), ("get", "shop/cart"), ("put", "ledger/1", "2")):
             assert "policy of the prefix" in cli(*arguments, "--timeout", "1s").err
+
+
+@pytest.mark.extended
+def test_client_names_the_policy_although_it_also_tries_the_member_that_hangs(tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path, 3) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as db:
+        db.set_policy("shop/", r="all", w="all")
+        db.put("shop/cart", "1")
+        cluster.pause("n3")
+        try:
+            for method in (db.delete, db.get, db.count):
+                with pytest.raises(kvstore.KvstoreError, match="policy of the prefix 'shop/'"):
+                    method("shop/cart", timeout=8)
+        finally:
+            cluster.resume("n3")

@@ -252,6 +252,8 @@ class RetryPolicy:
             last = self._last_response
             if isinstance(error, ReadTimedOut) and isinstance(last, ReadTimedOut):
                 error = last  # The node said why the read is slow. The last attempt only had less time.
+            elif last is not None and "policy" in last.fields:
+                error = last  # A read that needs all replicas often ends at the one that does not respond.
             return self._current_rate_limit() or error
         if not self.may_be_applied or isinstance(error, OutcomeUnknown):
             return error
@@ -289,6 +291,9 @@ class RetryPolicy:
         if (response := self._last_response) is not None:
             origin = "from a proxy or a server that is not a kvstore node" if is_foreign(response) else response.code
             reasons.append(f"last response: {response.status} {origin}")
+        policy = {"policy": response.fields["policy"]} if response is not None and "policy" in response.fields else {}
+        if policy:
+            reasons.append(f"the policy of the prefix {policy['policy']!r} needs more replicas than confirmed it")
         reason = "; ".join(reasons)
         is_request_id = (self.key or "").startswith(request_ids.PREFIX)
         when = "immediately (later writes to the key can erase its result)" if is_request_id else "within ten minutes"
@@ -301,7 +306,7 @@ class RetryPolicy:
             f"Outcome unknown: the write was sent but no node confirmed it ({reason}). The write may or may not have "
             f"been applied. {advice if self.key else RETRY_ONLY_IF_HARMLESS}"
         )
-        fields = {**last.fields, "outcome": "unknown", "idempotency_key": self.key}
+        fields = {**last.fields, **policy, "outcome": "unknown", "idempotency_key": self.key}
         status = last.status if isinstance(last, OutcomeUnknown) else None
         return OutcomeUnknown(detail, status=status, receipt=last.receipt, **fields)
 
