@@ -65,6 +65,7 @@ class CopyRules(WriteRules):
 
     def _run(self, copy: Copy, *flags: str, **options: Any) -> Any:
         flags += ("--delete",) * copy.deletes + ("--policies",) * copy.has_policies
+        flags += ("--no-votes",) * (not self.model.may_all("lock", "") or not self.model.may_all("read", ""))
         addresses = self.store.address, self._standby.store.address
         variables = {"KVSTORE_TO_TOKEN": self._standby.store.token or ""}
         return self.command("copy", *addresses, "--prefix", copy.prefix, *flags, "-o", "json", **variables, **options)
