@@ -15,6 +15,7 @@ from tests.support.cli_runner import Cli, run_cluster_commands
 from tests.support.client_helpers import get_existing
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client
+from tests.support.start_methods import START_METHODS
 from tests.support.tls_cluster import client_context
 from tests.support.tokens import ROOT_TOKEN
 
@@ -67,10 +68,11 @@ def test_client_keeps_working_after_its_only_configured_node_is_replaced(
 
         with pickle.loads(pickle.dumps(idle)) as copy:
             assert get_existing(copy, "before").text == "1"
-        child = multiprocessing.get_context("fork").Process(target=idle.put, args=("from-child", "3"))
-        child.start()
-        child.join()
-        assert get_existing(idle, "from-child").text == "3"
+        for method in START_METHODS:
+            child = multiprocessing.get_context(method).Process(target=idle.put, args=(method, "3"))
+            child.start()
+            child.join()
+            assert get_existing(idle, method).text == "3"
 
 
 def test_client_with_one_address_finds_all_members(cluster3: ClusterHarness) -> None:
