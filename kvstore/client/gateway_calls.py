@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvstore.backends.arguments import normalize_comparison, normalize_operation
+from kvstore.backends.stalls import RequestInDoubt as RequestInDoubt  # noqa: PLC0414 - the gateway imports no backend
+from kvstore.backends.stalls import StallLimit as StallLimit  # noqa: PLC0414
 from kvstore.backends.store import CallOptions, Store
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import NotFound, QuotaExceeded

@@ -10,9 +10,8 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
-from kvstore.backends.stalls import RequestInDoubt, StallLimit
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.gateway_calls import store_of
+from kvstore.client.gateway_calls import RequestInDoubt, StallLimit, store_of
 from kvstore.errors import KvstoreError, NotAllowed, NotApplied, OutcomeUnknown
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.entries import KeyEntry
