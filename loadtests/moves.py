@@ -104,12 +104,22 @@ async def verify_until(url: str, is_over: asyncio.Event) -> None:
     print("kvstore verify: valid;", {end: sum(row[end] for row in done) for end in ("ok", "fail", "unknown")})
 
 
+async def restart_with_join(cluster: LocalCluster) -> None:
+    """Restart the first node with --join, without which it refuses to grow."""
+    first, second = cluster.processes["n1"], cluster.processes["n2"].plan.command
+    await cluster.stop("n1")
+    first.plan = replace(first.plan, command=[*first.plan.command, "--join", second[second.index("--peer") + 1]])
+    await cluster.start("n1")
+    await cluster.wait_ready(["n1"])
+
+
 async def measure(cluster: LocalCluster, keys: int, rate: int, verifies: bool) -> bool:
     """Print a table row for each membership change. Return True if no request failed and no key was lost."""
     first = cluster.urls["n1"]
     is_over = asyncio.Event()
     await cluster.start()
     await cluster.wait_ready(["n1"])
+    await restart_with_join(cluster)
     async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as tasks:
         await fill(session, first, keys)
         load = FixedRateLoad(session, [first])

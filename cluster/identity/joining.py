@@ -34,14 +34,16 @@ class Joiner:
     async def wait_for_admission(self, known: Topology | None) -> Topology:
         """Poll the cluster until its topology lists this node at the node's own address, and return that topology.
 
-        `known` is the last known topology of a node that was removed, or None for a new node.
+        `known` is the last known topology of a node that was removed, or None for a new node. A removed node that
+        lists only itself does not ask to be added, because it would found a second cluster after losing its disk.
         """
         settings = self._settings
         own = self._settings.advertised_peer
+        candidate = None if settings.founds_alone else own
         while True:
             result: Topology | DiscoveryFailure = DiscoveryFailure("no member is known")
             if known is not None:
-                result = await self.fetch_from_peers(peer_addresses(known), candidate_address=own)
+                result = await self.fetch_from_peers(peer_addresses(known), candidate_address=candidate)
             if isinstance(result, DiscoveryFailure) and settings.join:
                 result = await self.fetch_from_seeds(candidate_address=own)
             if isinstance(result, DiscoveryFailure):
@@ -49,7 +51,9 @@ class Joiner:
             elif known is None or result.epoch >= known.epoch:
                 known = result
                 member = result.by_name.get(settings.name)
-                if member is None:
+                if member is None and candidate is None:
+                    self._set_status("to add it again, restart it with --join")
+                elif member is None:
                     self._set_status(
                         f"it is waiting to be admitted: run `kvstore cluster join {settings.name}`, "
                         "then `kvstore cluster commit`"

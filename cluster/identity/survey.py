@@ -11,6 +11,7 @@ from contextlib import suppress
 from zlib import crc32
 
 import structlog
+from msgspec.structs import replace
 
 from kvstore.cluster.identity.membership_state import MembershipState
 from kvstore.cluster.identity.settings import IdentitySettings
@@ -184,10 +185,23 @@ class ClusterSurvey:
     # -- acting on them ----------------------------------------------------------------------------------------
 
     def _give_way(self) -> None:
-        if self._check.claims and (name := self._check.give_way(self.claim(), self._listed())) is not None:
+        if not self._check.claims:
+            return
+        own = self.claim()
+        if self._has_topology_of_other_cluster(own):
+            own = replace(own, is_changed=False)
+        if (name := self._check.give_way(own, self._listed())) is not None:
             self._cluster.state_loss.report_loss(
                 f"the data directory is new: {name} knows this member with another one, and has the cluster's data"
             )
+
+    def _has_topology_of_other_cluster(self, own: ClusterClaim) -> bool:
+        """Return True if the topology lists a node of a second cluster that this node has never known as a member.
+
+        A peer that has given way first adopts that cluster's topology, and passes it on.
+        """
+        never_met = {each.name for each in self._state.topology().members if each.node_id not in own.directories}
+        return not never_met.isdisjoint(self._check.separate_nodes(own))
 
     def _apply_informants(self) -> None:
         """Store the nodes of another cluster if they have changed, and refuse clients while there are any."""

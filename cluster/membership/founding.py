@@ -4,6 +4,7 @@ New data directories remember nothing, so a majority of them would verify each o
 Nodes therefore tell each other their ClusterClaim in the peer handshake, even if they then reject each other.
 
 - A new node founds a cluster only after every listed member has given an authenticated answer at its listed address.
+- A node that lists only itself has nobody to ask, so its cluster grows only once it has --join (rebalancing/admin.py).
 - If a member claims the cluster of the node's own settings, the node waits until a member of it has reported what it
   remembers. If it claims another cluster, the node waits for the operator.
 - Two clusters with the same settings have the same id. They differ in the data directories that they know, and their
@@ -160,7 +161,8 @@ class FoundingCheck:
         Return the name of a member of the second cluster if this node is a member of that cluster too, and must now
         recover. Otherwise the members of the second cluster enter `other_cluster`.
         """
-        if own.has_data or own.is_changed or any(each.has_data for each in self._own_cluster(own)):
+        # A recovering peer claims no directories, and may have its data from the second cluster.
+        if own.has_data or own.is_changed or any(each.has_data and each.directories for each in self._own_cluster(own)):
             return None
         for name in self.separate_nodes(own):
             claim = self.claims[name]

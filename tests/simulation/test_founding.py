@@ -21,6 +21,7 @@ QUICK_SCENARIOS = (
     scenarios.wiped_majority_has_wrong_secret,
     scenarios.split_with_data_on_both_sides,
     scenarios.only_founder_is_wiped,
+    scenarios.only_founder_is_wiped_and_starts_first,
 )
 
 

@@ -177,9 +177,16 @@ class ClusterHarness:
             self._processes[name] = ForkedProcess(["serve", *self._arguments(name)], environment, devnull, log, log)
 
     def add(self, via: str = "n1", *flags: str) -> str:
-        """Start a new node that asks to join through the member `via`, wait until it responds, and return its name."""
+        """Start a new node that asks to join through the member `via`, wait until it responds, and return its name.
+
+        A single node is first restarted with --join, without which it refuses to grow.
+        """
         name = f"n{len(self.names) + 1}"
         self.names.append(name)
+        if len(self.names) == 2:
+            self.terminate(via)
+            self._joins[via] = self.peer_address(name)
+            self.restart(via)
         self._joins[name] = self.peer_address(via)
         self.node_flags[name] = flags
         self.spawn(name)

@@ -199,6 +199,7 @@ class Node:
         await self._state.load(directory_identity, self._clock.wall_ms(), self._admitted_to)
         self._transport = self._create_transport(tls)
         self._cluster = self._create_cluster_node(directory_identity)
+        self._cluster.admin.founds_alone = settings.founds_alone
         self._state.subscribe(self._serve_peers_once_formed)
         database.commits.start()
         await self._cluster.load()
@@ -281,8 +282,8 @@ class Node:
             may_have_distant_peers = self._config.peer_listen is not None or not listen.is_loopback
             wait_s = HANDSHAKE_TIMEOUT_S if may_have_distant_peers else 3 * FOUNDER_RETRY_S_MAX
             await poll_until(lambda: state.topology().is_changed, wait_s)
-            if state.topology().is_changed:
-                log.warning("this node lists only itself, but is a member of a larger cluster; add --join to its flags")
+        if self._cluster.admin.founds_alone and len(state.topology().members) > 1:
+            log.warning("this node lists only itself, but is a member of a larger cluster; add --join to its flags")
         if not state.is_joining:
             await self._cluster.start()
             self._tasks.spawn(self._survey.run(), "look for a second cluster")

@@ -57,12 +57,16 @@ def write_node(directory: Path) -> None:
         wait_until(lambda: b"streaming" in urlopen(f"{endpoint}/v1/cluster/progress").read(), "rebalancing to start")
 
     with tempfile.TemporaryDirectory() as joining_directory:
-        nodes = (
+        nodes = [
             serve(0, directory, "--members", f"n1={peer}"),
             serve(1, joining_directory, "--join", peer, "--move-bytes-per-s=1KiB"),
-        )
+        ]
         try:
             with kvstore.connect(endpoint, timeout=60) as db:
+                db.count("")  # Waits until the node has founded its cluster.
+                nodes[0].terminate()
+                nodes[0].wait()
+                nodes[0] = serve(0, directory, "--join", f"127.0.0.1:{ports.base + 101}")
                 write_sample_data(db)
             start_join()
             subprocess.run([*program, "cluster", "abort", "--endpoints", endpoint], check=True)

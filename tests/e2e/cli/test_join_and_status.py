@@ -36,8 +36,8 @@ def test_join_stages_all_names_or_none(tmp_path: Path) -> None:
 def test_join_waits_for_nodes_that_start_later(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, nodes=1) as cluster:
         cli = Cli([cluster.url("n1")])
+        cluster.add()
         with cli.started("cluster", "join", "n2", "n3", "--wait", "40s") as joining:
-            cluster.add()
             assert cli("cluster", "join", "n3", "--wait", "4s").code == 4
             assert joining.poll() is None
             cluster.add()

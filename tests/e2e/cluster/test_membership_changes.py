@@ -61,10 +61,10 @@ def test_cluster_grows_to_five_nodes_and_shrinks_to_three_during_writes(tmp_path
         cli = Cli([cluster.url("n1")])
         first = cluster.http_address("n1")
         fill(cluster)
+        cluster.add()
+        cluster.add()
         strong = WriteStream([first], ["strong/1", "strong/2"], timeout="30s")
         eventual = WriteStream([first], ["eventual"], timeout="30s", consistency="eventual")
-        cluster.add()
-        cluster.add()
         assert Cli([cluster.url("n2")])("cluster", "plan").code == 5
         with closing(Client(cluster.http_address("n2"))) as waiting:
             assert waiting.get("kept/0", r=2).status == 503, "clients must get a retryable error"

@@ -89,8 +89,14 @@ class Nodes(MixedCluster):
             wait_until(lambda name=name: self.problems(name, "two-clusters"), f"{name} to report two clusters")
 
     def grow_by_joining(self) -> None:
+        """Grow from n1 to three members. A single node refuses that until it has --join."""
         self.found("n1", listed=1)
         self.launch("n2", "n3", join="n1")
+        refusal = self.cli("n1")("cluster", "join", "n2", "n3", "--wait", "60s")
+        assert f"Add `--join {self.peer_address('n2')}`" in refusal.err
+        self.terminate("n1")
+        self.launch("n1", join="n2")
+        self.wait_ready("n1")
         run_cluster_commands(self.cli("n1"), "join n2", "join n3", "commit")
         self.wait_ready()
 
@@ -163,6 +169,10 @@ def test_new_nodes_in_a_longer_member_list_wait_and_can_join(
         for name in added:  # A kill could come before the node has stored what it has learned.
             nodes.terminate(name)
         nodes.launch(*added, join="n1")
+        if before == 1:
+            nodes.terminate("n1")
+            nodes.launch("n1", join="n2")
+            nodes.wait_ready("n1")
         run_cluster_commands(nodes.cli("n1"), *(f"join {name}" for name in added), "commit")
         nodes.wait_ready()
         assert until_ok(lambda: nodes.get(added[-1])).body == b"old"
@@ -235,6 +245,35 @@ def test_empty_cluster_with_the_same_members_recovers_from_the_member_that_retur
         run_cluster_commands(nodes.cli("n1"), "recover --accept-data-loss")
         nodes.wait_ready()
         assert until_ok(lambda: nodes.get("n3")).body == b"old"
+
+
+@pytest.mark.extended
+def test_first_node_on_a_new_disk_waits_for_the_members_that_joined_later(tmp_path: Path) -> None:
+    with running(tmp_path) as nodes:
+        nodes.grow_by_joining()
+        nodes.kill("n2", "n3")
+        nodes.lose("n1")
+        nodes.spawn("n1")
+        nodes.wait_unready("it cannot reach any member", "n1")
+        assert nodes.get("n1").status == 503
+        nodes.launch("n2", "n3", join="n1")
+        nodes.wait_ready()
+        assert until_ok(lambda: nodes.get("n1")).body == b"old"
+
+
+@pytest.mark.extended
+def test_removed_first_node_is_added_again_only_with_join(tmp_path: Path) -> None:
+    with running(tmp_path) as nodes:
+        nodes.grow_by_joining()
+        run_cluster_commands(nodes.cli("n2"), "leave n1", "commit")
+        nodes.terminate("n1")
+        nodes.launch("n1", listed=1)
+        nodes.wait_unready("restart it with --join", "n1")
+        wait_until(lambda: not nodes.problems("n2", "waiting-to-join"), "the earlier request to join to expire")
+        nodes.terminate("n1")
+        nodes.launch("n1", join="n2")
+        run_cluster_commands(nodes.cli("n2"), "join n1 --wait 60s", "commit")
+        nodes.wait_ready()
 
 
 @pytest.mark.extended

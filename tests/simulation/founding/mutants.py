@@ -9,6 +9,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from kvstore.cluster.identity import stored_identity
+from kvstore.cluster.identity.settings import IdentitySettings
 from kvstore.cluster.identity.survey import ClusterSurvey
 from kvstore.cluster.link import dialler_handshake, incoming
 from kvstore.cluster.membership.directory_state import DirectoryState
@@ -127,6 +128,11 @@ MUTANTS = {
         "an empty cluster serves",
         _wrap(FoundingCheck, "give_way", _gives_way_only_to_listed_nodes),
     ),
+    "takes-an-adopted-topology-for-its-own": Mutant(
+        scenarios.founders_of_grown_cluster_are_wiped,
+        "an empty cluster serves",
+        [patch.object(ClusterSurvey, "_has_topology_of_other_cluster", lambda *_: False)],
+    ),
     "gives-way-with-data": Mutant(
         scenarios.split_with_data_on_both_sides,
         "a node with data has stopped",
@@ -136,6 +142,11 @@ MUTANTS = {
         scenarios.founders_of_grown_cluster_are_wiped,
         SECOND_CLUSTER,
         [patch.object(DirectoryState, "note_informants", lambda *_: StorageBatch())],
+    ),
+    "grows-without-join": Mutant(
+        scenarios.only_founder_is_wiped_and_starts_first,
+        SECOND_CLUSTER,
+        [patch.object(IdentitySettings, "founds_alone", False)],
     ),
     "counts-the-commits-of-unverified-runs": Mutant(
         scenarios.directory_is_reverted,

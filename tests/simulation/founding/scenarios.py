@@ -274,6 +274,7 @@ async def founders_of_grown_cluster_are_wiped(world: World) -> None:
     """This is the accepted case in docs/known-problems.md. The empty cluster gives way when the later members call."""
     founders = await world.found(world.random.choice((1, 3)))
     later = await world.grow(2)
+    founders[0].configure(join=())
     world.loop.isolated |= {host.name for host in later}
     world.exempt = founders
     for host in founders:
@@ -292,9 +293,23 @@ async def only_founder_is_wiped(world: World) -> None:
     """The later members are reachable, so the founder must recover from them although it lists only itself."""
     (founder,) = await world.found(1)
     await world.grow(2)
+    founder.configure(join=())
     founder.wipe()
     founder.start()
     await world.until_voting([founder], "a member does not recover")
+
+
+async def only_founder_is_wiped_and_starts_first(world: World) -> None:
+    """The founder has the settings with which its cluster grew, and must wait for the later members."""
+    (founder,) = await world.found(1)
+    for host in await world.grow(2):
+        host.kill()
+    founder.wipe()
+    founder.start()
+    await world.run_for(QUIET_S)
+    await world.disturb(world.hosts)
+    await world.heal(world.hosts)
+    await world.until_voting(world.hosts, "a member does not recover")
 
 
 SCENARIOS: list[Scenario] = [
@@ -315,4 +330,5 @@ SCENARIOS: list[Scenario] = [
     split_without_data_gives_way,
     founders_of_grown_cluster_are_wiped,
     only_founder_is_wiped,
+    only_founder_is_wiped_and_starts_first,
 ]

@@ -16,6 +16,7 @@ import structlog
 from kvstore.cluster.membership.steps import Join
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import WriteRequest
+from kvstore.cluster.rebalancing.outcomes import ChangeRefused
 from tests.simulation.founding.hosts import Host
 from tests.simulation.founding.sockets import SocketLoop
 from tests.simulation.loop import current_lifetime
@@ -57,7 +58,7 @@ class World:
         return hosts
 
     async def grow(self, count: int) -> list[Host]:
-        """Add members with --join, as an operator does."""
+        """Add members with --join, as an operator does. The first host gets --join too if a refusal asks for it."""
         founder = self.hosts[0]
         joiners = self.add_hosts(count, listed=len(self.hosts) + count)
         for host in joiners:
@@ -65,6 +66,14 @@ class World:
             host.configure(members=own, join=(founder.config.peer,))
             host.start()
         await self.run_for(2)
+        try:
+            await self._call(founder, founder.cluster.admin.stage(Join(joiners[0].name)))
+        except ChangeRefused as refusal:
+            self.require(f"`--join {joiners[0].config.peer}`" in str(refusal), str(refusal))
+            founder.configure(join=(joiners[0].config.peer,))
+            founder.start()
+            await self.until_voting([founder], "the founder did not restart with --join")
+            await self.run_for(2)
         for host in joiners:
             await self._call(founder, founder.cluster.admin.stage(Join(host.name)))
         await self._call(founder, founder.cluster.admin.commit(None))
