@@ -64,8 +64,7 @@ class HttpLocks:
             fields["permits"] = permits
 
         def body(wait_left_s: float) -> bytes:
-            # A retry at the end of the wait still has one, so that its error does not tell the caller to wait.
-            return orjson.dumps({**fields, "wait": duration_text(max(wait_left_s, 0.001) if wait_s else 0)})
+            return orjson.dumps({**fields, "wait": duration_text(wait_left_s)})
 
         began_s = now_s()
         request = Request(

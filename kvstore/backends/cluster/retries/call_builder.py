@@ -34,7 +34,9 @@ def build_call(policy: RetryPolicy, now_s: float, deadline_s: float) -> Call:
     if key := policy.key:
         query["idempotency"] = _kind_of_key(key)
         headers["Idempotency-Key"] = key
-    if request.waiting_since_s is not None and remaining_s > policy.timeout_s:
+    # A retry at the end of a wait still has one, so that its error does not tell the caller to wait.
+    wait_s = max(remaining_s - policy.timeout_s, min(request.wait_s, 0.001 if deadline_s >= policy.deadline_s else 0.0))
+    if request.waiting_since_s is not None and wait_s > 0:
         # This header also keeps a request that waits for a lock out of shared requests.
         waited_s = now_s - request.waiting_since_s
         headers["KV-Waited"] = duration_text(waited_s if waited_s > WAITED_S_MIN else 0)
@@ -54,7 +56,7 @@ def build_call(policy: RetryPolicy, now_s: float, deadline_s: float) -> Call:
             target += f"&retry_after_ms={math.ceil((now_s - policy.began_s) * 1000)}&retry_at={address}"
     body = request.body
     if not isinstance(body, bytes):
-        body = body(max(remaining_s - policy.timeout_s, min(request.wait_s, 0.0)))
+        body = body(wait_s)
     return Call(request.method, target, headers, body)
 
 
