@@ -38,6 +38,7 @@ def report_problems(config: NodeConfig, node: NodeParts, http: HttpService, surv
     return MemberReport(
         problems=[
             *_second_cluster(node.view.node_name, survey),
+            *_missing_join(node),
             *_readiness_problems(node),
             *_disk_problems(node),
             *local_problems(to_builtins(describe_cluster(http))),
@@ -58,6 +59,13 @@ def _second_cluster(name: str, survey: ClusterSurvey) -> Iterator[StoreProblem]:
     if others := ", ".join(f"{other} ({peer})" for other, peer in survey.separate_nodes().items()):
         cause = f"Two clusters have formed: {name} shares no keys or locks with {others}."
         yield Kind.TWO_CLUSTERS.problem(cause, member=name)
+
+
+def _missing_join(node: NodeParts) -> Iterator[StoreProblem]:
+    name, cluster = node.view.node_name, node.cluster
+    if cluster.admin.founds_alone and len(cluster.topology().members) > 1:
+        cause = f"Missing --join: {name} lists only itself, and can found a second cluster if it loses its disk."
+        yield Kind.JOIN_MISSING.problem(cause, member=name)
 
 
 def _readiness_problems(node: NodeParts) -> Iterator[StoreProblem]:

@@ -38,6 +38,12 @@ class Kind(Enum):
         "See docs/guides/troubleshooting.md#two-clusters-have-formed.",
         opening="Two clusters have formed: ",
     )
+    JOIN_MISSING = _Traits(
+        WARNING,
+        "Missing --join",
+        "Add --join with the peer addresses of other members to its permanent settings, and restart it.",
+        manual="docs/guides/change-a-cluster.md#grow-from-one-node-to-three",
+    )
     NODE_REMOVED = _Traits(
         CRITICAL,
         "This node was removed",

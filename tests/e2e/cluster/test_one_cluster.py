@@ -262,6 +262,24 @@ def test_first_node_on_a_new_disk_waits_for_the_members_that_joined_later(tmp_pa
 
 
 @pytest.mark.extended
+def test_upgraded_first_node_without_join_serves_and_is_reported(tmp_path: Path) -> None:
+    with running(tmp_path, old=("n1", "n2", "n3")) as nodes:
+        nodes.found("n1", listed=1)
+        nodes.launch("n2", "n3", join="n1")
+        run_cluster_commands(nodes.cli("n1"), "join n2 n3 --wait 60s", "commit")
+        nodes.terminate("n1")
+        nodes.old.remove("n1")
+        nodes.restart("n1")
+        for name in ("n1", "n2"):
+            wait_until(lambda name=name: nodes.problems(name, "join-missing"), f"{name} to list the problem")
+        nodes.terminate("n1")
+        nodes.launch("n1", join="n2")
+        nodes.wait_ready()
+        assert not nodes.problems("n1", "join-missing")
+        assert until_ok(lambda: nodes.get("n1")).body == b"old"
+
+
+@pytest.mark.extended
 def test_removed_first_node_is_added_again_only_with_join(tmp_path: Path) -> None:
     with running(tmp_path) as nodes:
         nodes.grow_by_joining()
