@@ -61,7 +61,7 @@ class HistoryWorkload(RotatingKeyWorkload):
     async def tear_down(self, client: AsyncClient, *, keep: bool) -> str | None:
         try:
             if self._may_have_policy:
-                await client.remove_policy(self._policy_prefix)
+                await client.remove_policy(self._policy_prefix, accept_loss=True)
             for folder in () if keep else self._times_ms:
                 for key in _keys_of(folder):
                     await client.erase_history(key)
@@ -113,7 +113,7 @@ class HistoryWorkload(RotatingKeyWorkload):
         return await worker.call(OperationKind.ENTRIES, key, read, dict)
 
     async def _set_policy(self, worker: WorkloadClient, keep_versions: int) -> Completion[Any]:
-        request = partial(worker.client.set_policy, self._policy_prefix, keep_versions=keep_versions)
+        request = partial(worker.client.set_policy, self._policy_prefix, keep_versions=keep_versions, accept_loss=True)
         return await worker.call(OperationKind.POLICY, self._policy_prefix, request, value=keep_versions)
 
 
