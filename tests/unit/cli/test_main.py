@@ -49,6 +49,8 @@ def test_every_option_has_an_environment_variable_except_the_listed_ones() -> No
         without_variable.remove(option)
     without_variable -= {"backup --allow-incomplete", "restore --allow-incomplete"}  # they give up data
     without_variable -= {"restore --keep-tokens", "cluster recover --keep-tokens"}  # they can undo a revocation
+    for command in ("policy set", "policy update", "policy remove", "copy", "restore"):
+        without_variable.remove(f"{command} --accept-loss")  # a loss must be deliberate each time
     without_variable.remove("lock break --fence")  # `lock run` sets KVSTORE_FENCE for its command's reads and writes
     csv_flags = ("key-column", "value-column", "no-header", "delimiter")
     lenient_flags = ("skip-invalid", "allow-empty", "allow-repeated", "ignore-field")
