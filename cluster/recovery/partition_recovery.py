@@ -216,6 +216,13 @@ class PartitionRecovery:
             # The partition has just moved away. A request that still comes here also needs a majority of the new
             # replicas, so it does not depend on this one.
             return
+        topology = services.topology()
+        # The replicas to which the partition is moving do not count, because they have only what this one has sent.
+        if topology.owners[partition] == (services.node_id,) and not topology.is_merging:
+            raise _RecoveryBlocked(
+                "Data lost: no other replica has this node's keys. Restore a backup into empty data directories, or "
+                "continue with the data that is left by running `kvstore cluster recover --accept-data-loss`"
+            )
         if others := services.other_replicas(partition):
             ballot = await self._choose_ballot(partition, others)
             watermarks = await self._raise_promises(partition, ballot, others)
@@ -226,11 +233,6 @@ class PartitionRecovery:
                 await self._recover_from(partition, list(watermarks), watermark, ballot)
             if watermark != NONE:
                 self._commits.set_metadata(*services.watermarks.raise_watermark(partition, watermark))
-        elif not services.topology().is_merging:
-            raise _RecoveryBlocked(
-                "Data lost: no other replica has this node's keys. Restore a backup into empty data directories, or "
-                "continue with the data that is left by running `kvstore cluster recover --accept-data-loss`"
-            )
         else:
             self.progress.partitions_lost += 1
             ballot = await self._rounds.safe_ballot()

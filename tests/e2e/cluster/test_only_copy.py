@@ -16,6 +16,7 @@ from kvstore.storage.sqlite.data_directory import COMMIT_COUNT_NAME, DATABASE_NA
 from tests.support.cli_runner import Cli, run_cluster_commands
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.data_files import read_data_files
+from tests.support.http_client import JSON, Client
 from tests.support.tiers import quick_first
 from tests.support.tokens import ROOT_TOKEN
 
@@ -229,3 +230,25 @@ def test_member_with_the_only_replica_waits_for_a_forced_recovery(
         run_cluster_commands(root_cli(cluster), "recover --accept-data-loss")
         cluster.wait_ready()
         assert values(cluster) == {"new", left}
+
+
+@pytest.mark.extended
+def test_only_replica_does_not_recover_from_the_replicas_that_it_is_still_filling(tmp_path: Path) -> None:
+    with with_tokens(tmp_path, 3, replicas=1) as cluster:
+        write(cluster, "old")
+        cluster.kill("n3")
+        shutil.rmtree(cluster.data("n3"))
+        cluster.spawn("n3")
+        wait_until_blocked(cluster, "n3")
+        cli = root_cli(cluster)
+        run_cluster_commands(cli, "leave n3")
+        with closing(Client(cluster.http_address("n1"))) as client:
+            headers = {"Authorization": f"Bearer {ROOT_TOKEN}", **JSON}
+            assert client.call("POST", "/v1/cluster/commit", b"{}", headers).status < 300
+        wait_until(lambda: '"phase": "streaming"' in cluster.log("n3"), "the partitions to move")
+        with kvstore.connect(cluster.url("n1"), token=ROOT_TOKEN, timeout=3) as db, pytest.raises(kvstore.Unavailable):
+            db.get_many(KEYS)
+        wait_until_blocked(cluster, "n3")
+        run_cluster_commands(cli, "recover --accept-data-loss")
+        cluster.wait_ready()
+        assert values(cluster) == {"old", None}
