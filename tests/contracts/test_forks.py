@@ -19,6 +19,7 @@ EXCEPTIONS = {
     ("kvstore/client/locks/lease_holder.py", "getpid"),  # The id is part of a lock's default owner.
     ("kvstore/client/mirrors/forks.py", "post_fork_hook"),  # An idle worker must resume its mirrors.
     ("kvstore/client/mirrors/forks.py", "register_at_fork"),
+    ("kvstore/integrations/isolated_environment.py", "getpid"),  # multiprocessing names a parent by its id.
     ("storage/shared_file/forks.py", "register_at_fork"),  # A fork must wait for the current transaction.
 }
 
