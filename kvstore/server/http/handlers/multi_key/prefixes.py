@@ -10,8 +10,8 @@ The request's `w` also applies to the keys that it finds deleted, because a repl
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Mapping
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Iterator, Mapping
+from contextlib import aclosing, contextmanager
 from typing import Any
 
 import msgspec
@@ -102,20 +102,27 @@ def _policy_field(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 async def _delete_page(context: RequestContext, sizes: dict[bytes, int]) -> list[Result]:
-    """Delete the keys of one page by the request's deadline, and return the failures. Raises Problem."""
+    """Delete the keys of one page, and return the failures. Raises Problem."""
+    if not sizes:
+        return []
+    with _within_deadline(context):
+        run = await prepare_deletes(context, sizes)
+    return await run.delete_all(sizes)
+
+
+@contextmanager
+def _within_deadline(context: RequestContext) -> Iterator[None]:
+    """Shorten the timeout of one step, so that the request ends by its deadline. Raises Problem if that has passed."""
     params = context.params
     # Without an idempotency key, a client cannot ask for a response that came too late.
     deadline_s = context.started_s + params.timeout_s * (PREFIX_DELETE_TIMEOUTS if has_key(context) else 1)
-    if not sizes:
-        return []
     if (left_s := deadline_s - asyncio.get_running_loop().time()) <= 0:
-        raise overloaded("Overloaded: finding the keys took all of the timeout. Nothing was deleted. Retry later.")
+        raise overloaded("Overloaded: the request has used up its timeout. Nothing was deleted. Retry later.")
     context.params = replace(params, timeout_s=min(params.timeout_s, left_s))
     try:
-        run = await prepare_deletes(context, sizes)
+        yield
     finally:
         context.params = params
-    return await run.delete_all(sizes)
 
 
 async def replicate_replayed(context: RequestContext, first: FirstAttempt) -> Response:
@@ -193,7 +200,8 @@ class _PrefixScan:
         needed = context.params.writes_needed
         # Any listing proves that as many replicas as its level's default have what it reports.
         copies = needed if needed > quorum_size(context.params.level, context.service.view.topology.n, None) else 0
-        page = await readable_page(context, after, context.params.limit or page_keys, "deleted", copies)
+        with _within_deadline(context):
+            page = await readable_page(context, after, context.params.limit or page_keys, "deleted", copies)
         sizes = {row.key: row.size for row in page.entries}
         if not context.params.limit and sum(sizes.values()) > DELETED_BYTES_MAX:
             keys = next(in_batches(sizes, sizes.__getitem__, DELETED_BYTES_MAX))
