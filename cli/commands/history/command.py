@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING
 
 import click
 
@@ -16,6 +18,9 @@ from kvstore.cli.common.terminal.confirmation import confirm, yes_option
 from kvstore.cli.common.terminal.output import show_fields, wants_json
 from kvstore.cli.common.times import PAST_TIME
 from kvstore.values import HistoryGap, LowerBound
+
+if TYPE_CHECKING:
+    from kvstore.client.async_client import AsyncClient
 
 
 @click.command("history", cls=DashArgumentCommand)
@@ -85,8 +90,20 @@ def _list_changes(options: CliOptions, prefix: str, since: datetime | None, limi
     show_changes(changes, gaps, options.output)
     # The newest changes are all there if every gap ends before the oldest of them.
     oldest = changes[-1].time if len(changes) == limit else None
-    if any(oldest is None or gap.until is None or gap.until > oldest for gap in gaps):
+    gaps = [gap for gap in gaps if oldest is None or gap.until is None or gap.until > oldest]
+    has_only_ended = all(gap.reason == "off" and gap.until is not None for gap in gaps)
+    if gaps and not (
+        since and has_only_ended and with_client(options, partial(_is_new, prefix, since, options.timeout))
+    ):
         raise CommandFailed("Incomplete history: changes may be missing from the list, for the reasons above.")
+
+
+async def _is_new(prefix: str, since: datetime, timeout_s: float | None, client: AsyncClient) -> bool:
+    """Return True if history has been on ever since the prefix got its first keys, as far as the store can tell."""
+    gaps: list[HistoryGap] = []
+    await read_newest(client.prefix_history(prefix, on_gap=gaps.append, timeout=timeout_s), 1)
+    reasons = {step.reason async for step in client.plan_rollback(prefix, since, timeout=timeout_s)}
+    return not gaps and reasons == {"before-policy"}
 
 
 def _erase_key(options: CliOptions, key: str, *, yes: bool) -> None:
