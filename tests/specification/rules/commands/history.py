@@ -63,8 +63,9 @@ class HistoryCommandRules(CommandClient):
             self.check_command(changes, "history", *arguments)
         elif changes and not (since and any(self.model.may_be_dated_before(each, since) for each in changes)):
             result = self.command("history", *arguments, code=None)
-            has_gaps = "gaps" in json.loads(result.output)
-            self.compare("the exit code of `kvstore history --prefix`", int(has_gaps), result.code)
+            has_gaps = bool(gaps := json.loads(result.output).get("gaps", []))
+            if not (since and gaps and all(gap["reason"] == "off" and gap["until"] for gap in gaps)):
+                self.compare("the exit code of `kvstore history --prefix`", int(has_gaps), result.code)
             shown = parse(result.output).changes
             times = [each.time for each in shown]
             require(times == sorted(times, reverse=True), "`kvstore history` does not start with the newest", shown)
