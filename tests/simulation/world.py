@@ -176,7 +176,9 @@ class SimulatedWorld:
 
     def may_lose_state(self) -> bool:
         """Return True if the cluster guarantees to survive one node losing its state now."""
-        return self.topology.n > 1 and self.is_every_member_intact()
+        change = self.topology.change
+        next_n = self.topology.n if change is None else min(change.replicas, len(change.members))
+        return min(self.topology.n, next_n) > 1 and self.is_every_member_intact()
 
     def _is_intact(self, machine: Machine) -> bool:
         process = machine.process
