@@ -18,7 +18,7 @@ def require_current(context: RequestContext) -> None:
     key, now_ms = key_in_header(context), context.service.view.cluster_time_ms()
     created_ms = generated_keys.time_of(key)
     if context.params.idempotency == request_ids.LOGGED and request_ids.is_uuid7(key):
-        created_ms = min(request_ids.from_uuid7(key, 0).created_ms, now_ms)  # Its client cannot correct the time.
+        created_ms = request_ids.from_uuid7(key, 0).created_ms
     if created_ms is None:
         return
     if now_ms - created_ms > generated_keys.LIFETIME_MS:

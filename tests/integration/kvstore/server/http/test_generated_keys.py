@@ -49,11 +49,13 @@ async def test_old_request_id_is_refused_where_the_write_needs_a_record(node, na
 
 
 @pytest.mark.parametrize("name", WRITES)
-async def test_old_uuid_is_refused_on_every_route(node, name):
+async def test_uuid_whose_time_does_not_fit_the_clock_is_refused_on_every_route(node, name):
     method, path, body = WRITES[name]
     version = (await node.request("PUT", "/v1/kv/n", data=b"5")).headers["ETag"]
     refused = await node.request(method, logged(path), headers={"Idempotency-Key": uuid7(-601_000)}, **body)
     assert (refused.status, refused.json["forgotten"]) == (504, True)
+    ahead = await node.request(method, logged(path), headers={"Idempotency-Key": uuid7(900_000)}, **body)
+    assert ahead.json["outcome"] == "not-applied"
     assert (await node.request("GET", "/v1/kv/n")).headers["ETag"] == version
     assert (await node.request(method, logged(path), headers={"Idempotency-Key": uuid7()}, **body)).status == 200
 
