@@ -131,7 +131,7 @@ class NodeComponents(ABC):
     purge_after_s: float = PURGE_AFTER_S
     move_bytes_per_s: int = BYTES_PER_S
     protocol: int = LATEST_PROTOCOL
-    """The protocol that the node announces. Tests lower it to get a member of the previous release."""
+    """The protocol that the node announces. Tests lower it to close the upgrade gate."""
 
     def __post_init__(self) -> None:
         """Build the components without starting any background task."""

@@ -178,7 +178,7 @@ class Heartbeats:
             policies_version=self.policies.reported_version(),
             policy_lease_ms=self.policies.grant_ms(heartbeat.node_id),
             tokens_version=self.token_copies.lease.report(),
-            is_gate_open=self._gate.is_open,
+            is_gate_open=True,
         )
         if reply.health_flags and reply.health_flags & STARTING_FLAGS:
             self.unaware_peers_s[heartbeat.node_id] = self._clock.monotonic_s()

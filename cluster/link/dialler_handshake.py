@@ -25,6 +25,7 @@ from kvstore.cluster.link.handshake import (
     find_proven_secret,
 )
 from kvstore.cluster.membership.founding import ClusterClaim
+from kvstore.cluster.protocol.versions import PREVIOUS_PROTOCOL
 
 
 class DiallingConnection(FramedConnection):
@@ -72,7 +73,7 @@ class DiallingConnection(FramedConnection):
         raise PeerProtocolError(OUT_OF_ORDER)
 
     def on_too_old(self) -> None:
-        """End the handshake with an authenticated node of a release before 0.6.0."""
+        """End the handshake with an authenticated node that is older than the previous release."""
         raise PeerProtocolError(RELEASE_TOO_OLD)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -95,7 +96,7 @@ class DiallingConnection(FramedConnection):
                 self.identity = message.identity
                 self.on_authenticated(message)
         elif isinstance(message, HandshakeReady) and self.identity is not None:
-            if message.claim is None:
+            if message.claim is None or message.protocol < PREVIOUS_PROTOCOL:
                 self.on_too_old()
             else:
                 self.on_ready(self.identity, message.claim, message.protocol)

@@ -17,8 +17,10 @@ could pass for the member. Before the listener sends HandshakeReady, it therefor
 the topology. It accepts the dialler only if the same process answers there (see check_caller_identity). If nothing
 answers, the listener's DNS cache may be outdated, so it asks the other members (see is_vouched_for).
 
-Once a node has authenticated the other, it also says which cluster it belongs to (membership/founding.py). A node
-that does not say so is older than 0.6.0, and is refused.
+Once a node has authenticated the other, it also says which cluster it belongs to (membership/founding.py).
+
+A node refuses a peer whose protocol is below PREVIOUS_PROTOCOL. Only the listener names its protocol in the handshake,
+so a dialler's protocol shows in its first heartbeat, or when this node dials it in turn.
 """
 
 from __future__ import annotations
@@ -33,10 +35,10 @@ import msgspec
 
 from kvstore.cluster.link.resolver import is_ip_address
 from kvstore.cluster.membership.founding import ClusterClaim
-from kvstore.cluster.protocol.versions import PREVIOUS_PROTOCOL
+from kvstore.cluster.protocol.versions import PREVIOUS_RELEASE
 
 PROTOCOL_VERSION = 4
-"""The value of NodeIdentity.protocol until the cluster's first membership change. Release 0.6.0 requires it."""
+"""The value of NodeIdentity.protocol until the cluster's first membership change. Release 0.7.0 requires it."""
 CHANGED_MEMBERSHIP_VERSION = 5
 """The value of NodeIdentity.protocol after that change."""
 ANY_NODE = ""
@@ -58,8 +60,9 @@ SEPARATE_CLUSTERS = (
     "Run `kvstore status` for the next step"
 )
 RELEASE_TOO_OLD = (
-    "Version too old: a node of a release before 0.6.0 cannot be in one cluster with a node of 0.7.0. "
-    "Upgrade all nodes to 0.6.0 first, or stop all nodes and then start them with the new release"
+    f"Version too old: a node of a release before {PREVIOUS_RELEASE} cannot be in one cluster with a node of a release "
+    f"after it. Upgrade all nodes to {PREVIOUS_RELEASE} first, or stop all nodes and then start them with the new "
+    "release"
 )
 NONCE_BYTES = 16
 HANDSHAKE_TIMEOUT_S = 5.0
@@ -145,8 +148,8 @@ class HandshakeReady(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
     padding: bytes = PADDING
     claim: ClusterClaim | None = None
-    protocol: int = PREVIOUS_PROTOCOL
-    """The listener's protocol version (protocol/versions.py). Release 0.6.0 leaves it out."""
+    protocol: int = 0
+    """The listener's protocol version (protocol/versions.py). Only a release before 0.7.0 leaves it out."""
 
 
 OTHER_CLUSTER_CODE = "other-cluster"

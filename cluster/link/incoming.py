@@ -20,6 +20,7 @@ from kvstore.cluster.link.frames import (
     FramedConnection,
     PeerProtocolError,
     ReplyFrame,
+    RequestFrame,
     SendBuffer,
     add_length_prefix,
     decode_requests,
@@ -54,7 +55,8 @@ from kvstore.cluster.link.handshake import (
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.tls import TLS_FIRST_BYTES, TlsServerLayer
 from kvstore.cluster.membership.topology import Member, encode_topology
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_PROTOCOL
 
 UNAUTHENTICATED_MAX = 128
 """The most connections that may be in the handshake at once.
@@ -155,6 +157,7 @@ class _IncomingConnection(FramedConnection):
         self._own_identity: NodeIdentity | None = None
         self._peer_identity: NodeIdentity | None = None
         """The identity of the caller, or None until the handshake has finished."""
+        self._is_protocol_checked = False
         self._nonce = b""
         self._peer = "?"
         self._heard_s = 0.0
@@ -186,10 +189,20 @@ class _IncomingConnection(FramedConnection):
             self._handle_handshake(frame)
             return
         requests = decode_requests(frame)
+        if not self._is_protocol_checked:
+            self._check_protocol(requests)
         self._heard_s = self._local.clock.monotonic_s()
         if requests.items:
             self._local.recorder.frames.append((self._peer, requests.items[0][0], self._heard_s))
         self._local.dispatch(requests, self._peer, self._age_ms(requests.sent_ms), self._send_buffer.put)
+
+    def _check_protocol(self, requests: RequestFrame) -> None:
+        """Refuse a caller whose first heartbeat shows that it is too old. Without a reply, it cannot become ready."""
+        for _, request in requests.items:
+            if type(request) is Heartbeat:
+                if request.protocol < PREVIOUS_PROTOCOL:
+                    raise PeerProtocolError(RELEASE_TOO_OLD)
+                self._is_protocol_checked = True
 
     def _age_ms(self, sent_ms: int) -> int:
         """Return how much longer this frame was in transit than the fastest frame on this connection.

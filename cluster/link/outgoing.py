@@ -136,8 +136,8 @@ class PeerDialler:
         self._logged_reason = ""
         self.rejection = ""
         """The reason that the peer gave when it last rejected this node. Empty after a successful handshake."""
-        self.is_too_old = False
-        """True if the process that last answered at the peer's address runs a release before 0.6.0."""
+        self.too_old: NodeIdentity | None = None
+        """The process that last answered at the peer's address, if it is older than the previous release."""
         self.has_connected = False
         self._learned: LearnedAddress | None = None
         self._dials_host_name = False
@@ -349,7 +349,8 @@ class _OutgoingConnection(DiallingConnection):
         return Hello(self._local.identity(), self._dialler.peer.name, nonce)
 
     def on_authenticated(self, welcome: Welcome) -> None:
-        self._dialler.is_too_old = False
+        if not welcome.identity.is_same_process(self._dialler.too_old):
+            self._dialler.too_old = None
         if self._only_identifies:
             self.ready.set_result(None)
             return
@@ -365,7 +366,7 @@ class _OutgoingConnection(DiallingConnection):
         raise PeerProtocolError(f"Rejected by the peer: {rejection.reason}")
 
     def on_too_old(self) -> None:
-        self._dialler.is_too_old = True
+        self._dialler.too_old = self.claimed_identity
         super().on_too_old()
 
     def on_ready(self, identity: NodeIdentity, claim: ClusterClaim, protocol: int) -> None:

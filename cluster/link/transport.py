@@ -10,6 +10,7 @@ from typing import Protocol
 from kvstore.cluster.link.discovery import fetch_process_in_use, fetch_topology
 from kvstore.cluster.link.handshake import (
     CHANGED_MEMBERSHIP_VERSION,
+    RELEASE_TOO_OLD,
     NodeIdentity,
     Proof,
     check_caller_identity,
@@ -280,8 +281,8 @@ class PeerTransport:
         return by_reason
 
     def too_old_peers(self) -> list[str]:
-        """Return the names of the peers that this node refuses, because they run a release before 0.6.0."""
-        return [dialler.peer.name for dialler in self._diallers.values() if dialler.is_too_old]
+        """Return the names of the peers that this node refuses, because they are older than the previous release."""
+        return [dialler.peer.name for dialler in self._diallers.values() if dialler.too_old is not None]
 
     def _on_authenticated(self, identity: NodeIdentity, proof: Proof, source: str, on_decision: OnDecision) -> None:
         """Decide whether to accept an incoming peer that has proved the cluster secret.
@@ -318,6 +319,8 @@ class PeerTransport:
         dialler = self._dialler_of(identity.name)
         if dialler is None:
             on_decision(f"Unknown node: {identity.name} is not a member of this cluster")
+        elif identity.is_same_process(dialler.too_old):
+            on_decision(RELEASE_TOO_OLD)
         elif identity.is_same_process(self.identities.get(dialler.peer.node_id)):
             on_decision(self._admit(dialler, identity))
         else:

@@ -4,7 +4,7 @@ A node learns a member's protocol from handshakes and heartbeats, stores it, and
 the answer needs no member to be up, and all connected nodes have the same answer within one heartbeat interval.
 
 Reports are ordered by a generation for each member. Whoever sees that a member's protocol has changed raises it, and
-the highest generation wins. An odd generation means LATEST_PROTOCOL, and an even one means PREVIOUS_PROTOCOL. A
+the highest generation wins. An odd generation means LATEST_PROTOCOL, and an even one means OLDER_PROTOCOL. A
 member's entry is removed when it leaves the cluster.
 
 The gate can close at any time, because a member can be rolled back. A node that is cut off learns that late, so safety
@@ -19,10 +19,12 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_PROTOCOL, PREVIOUS_RELEASE
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_RELEASE
 
 MEMBER_PROTOCOLS = "member_protocols_22"
 """The node metadata key that stores the generations. It names the protocol that an odd generation stands for."""
+OLDER_PROTOCOL = LATEST_PROTOCOL - 1
+"""The protocol that closes the gate. No peer has it while the previous release has LATEST_PROTOCOL too."""
 
 
 class UpgradeGate:
@@ -40,8 +42,6 @@ class UpgradeGate:
         self._topology = topology
         self._is_alive = is_alive
         self._store = store
-        self.on_release_change: Callable[[bool], None] = lambda was_open: None
-        """Is called when the entries change in a cluster in which a member has, or has had, PREVIOUS_PROTOCOL."""
         self.is_open = False
         """True if all members have LATEST_PROTOCOL."""
         self.protocols: dict[int, int] = {}
@@ -62,28 +62,19 @@ class UpgradeGate:
         merged = dict(self.generations)
         for node_id, generation in reported.items():
             if generation > merged.get(node_id, 0):
-                is_older = self.protocols.get(node_id) == PREVIOUS_PROTOCOL and self._is_alive(node_id)
-                merged[node_id] = _raised(generation, PREVIOUS_PROTOCOL) if is_older else generation
+                is_older = self.protocols.get(node_id) == OLDER_PROTOCOL and self._is_alive(node_id)
+                merged[node_id] = _raised(generation, OLDER_PROTOCOL) if is_older else generation
         self._update(merged)
 
     def on_new_topology(self) -> None:
-        """Follow a change of members. A new member closes an open gate only once it announces the previous protocol."""
+        """Follow a change of members. A new member closes an open gate only once it announces OLDER_PROTOCOL."""
         assumed = dict.fromkeys(self._topology().by_node_id, 1) if self.is_open else {}
         self._update(assumed | self.generations)
-
-    @property
-    def has_had_previous_release(self) -> bool:
-        """Whether a member has, or has had, PREVIOUS_PROTOCOL."""
-        return max(self.generations.values(), default=1) > 1
-
-    def reaches_previous_release(self) -> bool:
-        """Return True if a member with PREVIOUS_PROTOCOL is up."""
-        return any(self._is_alive(node) for node, protocol in self.protocols.items() if protocol == PREVIOUS_PROTOCOL)
 
     def refusal(self, feature: str) -> str:
         """Return the message of the error `not-yet-supported`, for a feature that the closed gate holds back."""
         topology = self._topology()
-        older = [node_id for node_id in topology.by_node_id if self.protocols.get(node_id) == PREVIOUS_PROTOCOL]
+        older = [node_id for node_id in topology.by_node_id if self.protocols.get(node_id) == OLDER_PROTOCOL]
         unknown = [node_id for node_id in topology.by_node_id if node_id not in self.protocols]
         groups = (f"still run {PREVIOUS_RELEASE}", older), ("have not reported their release yet", unknown)
         causes = (f"These members {what}: {', '.join(topology.names(ids))}. " for what, ids in groups if ids)
@@ -93,12 +84,10 @@ class UpgradeGate:
         )
 
     def _update(self, generations: dict[int, int]) -> None:
-        before, was_open = self.generations, self.is_open
+        before = self.generations
         self._apply(generations)
         if self.generations != before:
             self._store(msgspec.json.encode(self.generations))
-            if self.has_had_previous_release:
-                self.on_release_change(was_open)
 
     def _apply(self, generations: dict[int, int]) -> None:
         members = self._topology().by_node_id
@@ -109,7 +98,7 @@ class UpgradeGate:
 
 
 def _protocol_of(generation: int) -> int:
-    return LATEST_PROTOCOL if generation % 2 else PREVIOUS_PROTOCOL
+    return LATEST_PROTOCOL if generation % 2 else OLDER_PROTOCOL
 
 
 def _raised(generation: int, protocol: int) -> int:

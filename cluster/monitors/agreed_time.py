@@ -23,8 +23,8 @@ from kvstore.storage.group_commit import GroupCommit
 AGREED_TIME = "agreed_time"
 """The node metadata key for the agreed Unix time in milliseconds and the checksum, as two decimal numbers."""
 RELEASE_MARK = b"\n"
-"""Ends the stored value. The previous release accepts it, and leaves it out when it rewrites the value. It does that
-when it stops, issues ballots or sees a peer restart, so a missing mark reveals a rollback.
+"""Ends the stored value. Releases before 0.7.0 leave it out when they rewrite the value, so a missing mark reveals that
+one of them has used the data directory. Release 0.7.0 needs the mark after a rollback.
 """
 
 
@@ -38,7 +38,7 @@ class AgreedTime:
         self._covered = {name: stored.get(name, b"") for name in covered}
         agreed_ms, checksum = map(int, stored.get(AGREED_TIME, b"0 0").split())
         self.was_rolled_back = not stored.get(AGREED_TIME, RELEASE_MARK).endswith(RELEASE_MARK)
-        """True if the previous release was the last to store the value."""
+        """True if a release before 0.7.0 was the last to store the value."""
         self._stored_ms = agreed_ms if checksum == self._checksum() else 0
         self._base_ms = self._stored_ms - 1000 * clock.monotonic_s()
 

@@ -36,7 +36,7 @@ NEEDS_MAJORITY = "managing tokens needs a majority of the members"
 
 class TokenCopies:
     def __init__(self, services: NodeServices, keys: InternalKeys, *, was_rolled_back: bool) -> None:
-        """`was_rolled_back` says that the previous release has used the data directory since this one last did."""
+        """`was_rolled_back` says that a release before 0.7.0 was the last to use the data directory."""
         self._services = services
         self._keys = keys
         self._now_s = services.context.clock.monotonic_s
@@ -50,13 +50,11 @@ class TokenCopies:
             services.node_id,
             services.context.clock,
             services.topology,
-            lambda: services.gate.generations if services.gate.is_open else None,
+            lambda: services.gate.generations,
             lambda: not services.health.flags & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING),
             self._stored,
         )
         self._announced: TableCopy | None = None
-        self._gate_closed_s: dict[int, float] = {}
-        """For each member whose last reply showed a closed upgrade gate, when that heartbeat was sent."""
         self._fetching: asyncio.Task[None] | None = None
         self._needs_read = asyncio.Event()
         if was_rolled_back:
@@ -135,11 +133,7 @@ class TokenCopies:
     # -- peers -------------------------------------------------------------------------------------------------------
 
     def on_heartbeat_reply(self, node_id: int, reply: HeartbeatReply, sent_s: float, sent_ms: int) -> None:
-        if reply.is_gate_open:
-            self._gate_closed_s.pop(node_id, None)
-        else:
-            self._gate_closed_s[node_id] = sent_s
-        if self.lease.note_report(node_id, reply.tokens_version, sent_s, sent_ms) and self._services.gate.is_open:
+        if self.lease.note_report(node_id, reply.tokens_version, sent_s, sent_ms):
             fetch = partial(self._fetch, node_id)
             self._fetching = self._services.tasks.keep_running(self._fetching, fetch, "fetch the tokens")
         if self.lease.needs_read:
@@ -181,11 +175,8 @@ class TokenCopies:
             copy = await self.read(deadline_s)
 
     async def _store_on_majority(self, copy: TableCopy, deadline_s: float) -> bool:
-        """Return False if the topology has changed first.
-
-        A member with a closed upgrade gate counts without the copy, because it reads the table before its next grant.
-        """
-        services, began_s, ticket = self._services, self._now_s(), self._ticket
+        """Return False if the topology has changed first."""
+        services, ticket = self._services, self._ticket
         stored: set[int] = set()
         ask_at_s: dict[int, float] = {}
 
@@ -197,13 +188,12 @@ class TokenCopies:
         while (topology := services.topology()).epoch == copy.epoch:
             if services.commits.committed >= ticket:
                 stored.add(services.node_id)
-            stored.update(node_id for node_id, sent_s in self._gate_closed_s.items() if sent_s > began_s)
             if self.lease.is_majority(stored):
                 return True
             if self._now_s() >= deadline_s:
                 raise self._too_few_members(stored & topology.by_node_id.keys())
             for node_id in topology.peers_of(services.node_id):
-                if services.gate.is_open and node_id not in stored and ask_at_s.get(node_id, -inf) <= self._now_s():
+                if node_id not in stored and ask_at_s.get(node_id, -inf) <= self._now_s():
                     ask_at_s[node_id] = inf
                     services.context.transport.send(node_id, StoreTokens(copy), on_reply)
             await asyncio.sleep(ANNOUNCE_POLL_S)

@@ -8,8 +8,8 @@ acknowledged change from it:
 
 - The topology epoch has changed. The majority is then another one, and a forced recovery can lower the table's version.
 - The member has lost state, and perhaps a copy that it had confirmed.
-- A member has run the previous release, which acknowledges a change without telling the members. A starting node must
-  reach a majority of the members, so every later majority has a member whose upgrade gate has seen that.
+- The upgrade gate has recorded another protocol for a member. A data directory can have a copy from before a rollback
+  to a release before 0.7.0, which acknowledged changes without telling the members.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ class SavedCopy(msgspec.Struct, frozen=True):
     cluster_id: str
     copy: TableCopy
     generations: Generations | None = None
-    """Those of the open upgrade gate when the member began its own strong read, or None if it needs such a read."""
+    """Those of the upgrade gate when the member began its own strong read, or None if it needs such a read."""
 
 
 class ReadStart(NamedTuple):
     """A member's state at the start of a strong read."""
 
     topology: Topology
-    generations: Generations | None
+    generations: Generations
     copy: TableCopy | None
 
 
@@ -58,11 +58,10 @@ class TokenLease(TableLease):
         node_id: int,
         clock: Clock,
         topology: Callable[[], Topology],
-        generations: Callable[[], Generations | None],
+        generations: Callable[[], Generations],
         is_intact: Callable[[], bool],
         saved: SavedCopy | None,
     ) -> None:
-        """`generations` returns None while the upgrade gate is closed."""
         super().__init__(node_id, clock, topology)
         self._generations = generations
         self._is_intact = is_intact
@@ -83,7 +82,7 @@ class TokenLease(TableLease):
         return self._may_grant() and not self._has_read()
 
     def _may_grant(self) -> bool:
-        return self._generations() is not None and self._is_intact() and minority_can_stop_reads(self._topology())
+        return self._is_intact() and minority_can_stop_reads(self._topology())
 
     def _has_read(self) -> bool:
         return self.saved is not None and self.copy is not None and self.saved.generations == self._generations()

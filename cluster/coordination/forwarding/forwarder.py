@@ -45,7 +45,6 @@ class Forwarder:
     def __init__(self, services: NodeServices, resubmit: Resubmit) -> None:
         self._context = services.context
         self._topology = services.topology
-        self._gate = services.gate
         self._now_s = services.context.clock.monotonic_s
         self._resubmit = resubmit
         self._gathered: dict[int, list[_Submission]] = {}
@@ -56,7 +55,7 @@ class Forwarder:
 
         Writes to a distant primary are not gathered, because only a message with one write gets an early reply.
         """
-        if rejected_by or not self._gate.is_open or primary in self._context.peer_health.distances.far:
+        if rejected_by or primary in self._context.peer_health.distances.far:
             self._send_separately(primary, rejected_by, batch, indexes)
             return
         changes = batch.changes
@@ -119,7 +118,7 @@ class Forwarder:
     def _send_separately(
         self, primary: int, rejected_by: tuple[int, ...], batch: ChangeBatch, indexes: Sequence[int]
     ) -> None:
-        """Send the small puts of one batch in one message and each other write alone, as protocol 21 allows.
+        """Send the small puts of one batch in one message and each other write alone.
 
         The puts of a gathered batch go alone too, because that message would present them as one bulk request.
         """

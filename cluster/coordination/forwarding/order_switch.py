@@ -1,11 +1,8 @@
 """Chooses the order in which replicas become primaries, and switches between the two orders without a failed write.
 
 The shared order gives each replica set one primary (model/shared_order.py). The stored order differs from partition to
-partition, and applies in two cases:
-
-- The upgrade gate is closed. The previous release knows only the stored order.
-- Two live members report a member at a distant site. Every site is then the primary for some keys. Distance is mutual,
-  whereas a node that starts on a busy machine can take its peers for distant.
+partition, and applies while two live members report a member at a distant site. Every site is then the primary for some
+keys. Distance is mutual, whereas a node that starts on a busy machine can take its peers for distant.
 
 Nodes learn of a change at slightly different times. So that a key does not get two primaries meanwhile, a node first
 has its peers pause and finish their proposals. As with every handoff, the waits are short and safety needs none.
@@ -87,7 +84,7 @@ class OrderSwitch:
     def _should_share(self) -> bool:
         is_alive = self._services.context.transport.is_alive
         reports = [self.has_far_member, *(far for peer, far in self._reports_far_member.items() if is_alive(peer))]
-        return self._services.gate.is_open and sum(reports) < min(2, len(reports))
+        return sum(reports) < min(2, len(reports))
 
     async def _switch_with_peers(self) -> None:
         services = self._services

@@ -145,9 +145,8 @@ class BoundedReads:
     async def forget_everywhere(self, prefix: bytes, timeout_s: float) -> None:
         """Make every reachable member forget a prefix. The others serve its old values for no longer than the bound."""
         self.forget(prefix)
-        if self._services.gate.is_open:
-            peers = self._services.topology().peers_of(self._services.node_id)
-            await ask_live_nodes(self._context.transport, peers, ForgetReads(prefix), timeout_s)
+        peers = self._services.topology().peers_of(self._services.node_id)
+        await ask_live_nodes(self._context.transport, peers, ForgetReads(prefix), timeout_s)
 
     def handle(self, request: ForgetReads, respond: Respond, token: int) -> None:
         self.forget(request.prefix)

@@ -77,13 +77,13 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     policies_version: int | None = 0
     """The version of the replying node's policy table, or None if it may have lost a newer one (history/lease.py)."""
     members_without_lease: tuple[int, ...] = ()
-    """Always empty, and ignored. It reserves this position while peers of protocol 21 are supported, which read it."""
+    """Always empty, and ignored. It keeps the positions of the fields after it."""
     policy_lease_ms: int = 1000
-    """The length of the lease that `policies_version` grants. Protocol 21 always grants the default."""
+    """The length of the lease that `policies_version` grants."""
     tokens_version: CopyVersion | None = None
     """The version of the replying node's copy of the token table, or None if it grants no lease (tokens/lease.py)."""
     is_gate_open: bool = False
-    """Whether the replying node's upgrade gate is open."""
+    """Always True. Otherwise a peer of 0.7.0 counts this node towards a change of the tokens without sending it."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
@@ -106,7 +106,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     """A listing has skipped values that expired up to this Unix time, so the receiver's clock must catch up with it."""
     delays: Delays | None = None
     protocol_generations: dict[int, int] = {}
-    """What the sender knows about each member's protocol (membership/upgrade_gate.py). Protocol 21 ends before it."""
+    """What the sender knows about each member's protocol (membership/upgrade_gate.py)."""
     has_far_member: bool = False
     """True if another member is at a distant site from the sender (coordination/forwarding/order_switch.py)."""
     ownership_lease: tuple[int, int] | None = None

@@ -43,7 +43,7 @@ class ListPartitionReply(msgspec.Struct, frozen=True, array_like=True, gc=False,
     watermark: Ballot
     promise: Ballot
     digest: bytes | None = None
-    """Unused. Peers of protocol 21 send and read this position, so it is reserved."""
+    """Unused. Peers of 0.7.0 send this position, so it is reserved."""
 
 
 class ListPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=53):
@@ -56,7 +56,7 @@ class ListPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     after: tuple[int, bytes] | None
     limit: int
     wants_digest: bool = False
-    """Unused. Peers of protocol 21 send and read this position, so it is reserved."""
+    """Unused. Peers of 0.7.0 send this position, so it is reserved."""
 
 
 class FetchStatesReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=52):

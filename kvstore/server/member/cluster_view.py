@@ -17,7 +17,7 @@ from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
 from kvstore.cluster.membership.sickness import SICKNESS_DESCRIPTIONS, Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.writes.retries import LONG_LOG_RETENTION_MS, RETENTION_MS
+from kvstore.cluster.protocol.writes.retries import LONG_LOG_RETENTION_MS
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.member.broken_links import BrokenLinkView, describe_links
@@ -41,8 +41,6 @@ DNS_WAIT_S = 90.0
 Their requests need a relay meanwhile, so a rolling restart must not stop the next member. The time covers two layers
 of caches that keep an entry for 30 s, as in Kubernetes. After it, the link counts as broken for another reason.
 """
-GATE_LAG_MS = 10_000
-"""How much later than this node another may close its gate. It covers many heartbeats and the allowed clock skew."""
 
 MemberState = Literal["self", "alive", "suspect", "down"]
 """A member's state as one node sees it: the node itself, heard from recently, silent for a while, or considered down.
@@ -83,13 +81,6 @@ class MemberView(msgspec.Struct, frozen=True):
     """
 
 
-class _Moment(msgspec.Struct, frozen=True):
-    """One moment by the cluster's clock and by this node's monotonic clock."""
-
-    unix_ms: int
-    monotonic_s: float
-
-
 class ClusterView:
     """This node's current view of the cluster. Every method returns from memory and never blocks."""
 
@@ -123,10 +114,6 @@ class ClusterView:
         """This node's copy of the policies, which it has even while it is not serving."""
         self.restore_status = cluster.restore_status
         self.cluster_time_ms = cluster.ballots.cluster_time_ms
-        self._mixed_until = self._moment_in(GATE_LAG_MS if self.gate.has_had_previous_release else 0)
-        # The wall clock is not checked yet. If it were ahead, the previous release would refuse retries for that long.
-        self._open_until = _Moment(0, self._clock.monotonic_s())
-        self.gate.on_release_change = self._note_release_change
         store = partial(cluster.commits.set_metadata, HTTP_ADDRESSES)
         self._addresses = KnownAddresses(cluster.engine.metadata.get(HTTP_ADDRESSES), state.topology, store)
         transport.local.on_identity = self._addresses.record
@@ -136,32 +123,6 @@ class ClusterView:
         self.topology = self._membership.topology
         self.is_outside_cluster = self._not_serving_reason() is not None
         self.is_removed = not (self._membership_state.is_member or self._membership_state.is_joining)
-
-    def _note_release_change(self, was_open: bool) -> None:
-        """Allow a margin, because the previous release accepts a UUID from a client whose clock is far ahead."""
-        self._mixed_until = self._moment_in(RETENTION_MS)
-        if was_open:
-            self._open_until = self._moment_in(GATE_LAG_MS)
-
-    def _moment_in(self, ms: int) -> _Moment:
-        return _Moment(self.cluster_time_ms() + ms, self._clock.monotonic_s() + ms / 1000)
-
-    def _latest_date_ms(self, moment: _Moment) -> int:
-        """Date a moment by the cluster's time then or now, whichever is later.
-
-        This node's clock may have been behind then. If the clocks were set back since, ids from before keep their time.
-        """
-        from_now_ms = int(1000 * (moment.monotonic_s - self._clock.monotonic_s()))
-        return max(moment.unix_ms, self.cluster_time_ms() + from_now_ms)
-
-    @property
-    def mixed_until_ms(self) -> int:
-        """A node of the previous release may have had an attempt of a request whose id has a time up to this one."""
-        return self._latest_date_ms(self._mixed_until)
-
-    def runs_with_previous_release(self, since_ms: int) -> bool:
-        """Return True if a member of the previous release is up, and no node's gate has been open since this time."""
-        return since_ms > self._latest_date_ms(self._open_until) and self.gate.reaches_previous_release()
 
     def mark_started(self) -> None:
         """Begin the periods PEER_WAIT_S and DNS_WAIT_S, in which this node's readiness waits for its peers."""

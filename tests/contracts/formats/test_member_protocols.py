@@ -9,7 +9,7 @@ from kvstore.cluster.link.handshake import HandshakeReady, decode_handshake
 from kvstore.cluster.membership.topology import initial_topology
 from kvstore.cluster.membership.upgrade_gate import MEMBER_PROTOCOLS, UpgradeGate
 from kvstore.cluster.protocol.messages.replication import PeerRequest
-from kvstore.cluster.protocol.versions import FIRST_NEW_TAG
+from kvstore.cluster.protocol.versions import FIRST_NEW_TAG, LATEST_PROTOCOL, PREVIOUS_PROTOCOL
 
 PREVIOUS_REQUEST_TAGS = {
     *range(1, 20),
@@ -25,6 +25,13 @@ PREVIOUS_REQUEST_TAGS = {
     *range(110, 118),
     121,
     130,
+    230,
+    260,
+    280,
+    290,
+    320,
+    330,
+    331,
 }
 
 
@@ -50,7 +57,7 @@ def test_pinned_generations_are_decoded_and_written() -> None:
 
 
 def test_pinned_messages_announce_the_protocols() -> None:
-    assert decode_handshake(bytes.fromhex("9304c400c0")).protocol == 21
+    assert decode_handshake(bytes.fromhex("9304c400c0")).protocol < PREVIOUS_PROTOCOL
     assert decode_handshake(bytes.fromhex("9404c400c016")) == HandshakeReady(b"", None, 22)
     heartbeat = decode_request(msgspec.msgpack.encode([10, 1, 2, 0, 1, "i", 7, 22, 0, 0, None, {1: 3}]))
     assert (heartbeat.protocol, heartbeat.protocol_generations) == (22, {1: 3})
@@ -59,3 +66,4 @@ def test_pinned_messages_announce_the_protocols() -> None:
 def test_every_new_request_has_a_tag_that_keeps_it_from_the_previous_release() -> None:
     tags = {request.__struct_config__.tag for request in get_args(PeerRequest)}
     assert {tag for tag in tags if tag < FIRST_NEW_TAG} == PREVIOUS_REQUEST_TAGS
+    assert LATEST_PROTOCOL > PREVIOUS_PROTOCOL or tags == PREVIOUS_REQUEST_TAGS, "a new request needs a new protocol"

@@ -17,7 +17,7 @@ import pytest
 from kvstore import Delete, Put
 from tests.e2e.cli.copy_sources import Source, running_source, source_of
 from tests.e2e.cli.test_copy import contents, finish, following, write
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
+from tests.e2e.cluster.mixed_cluster import PREVIOUS_RELEASE, MixedCluster, unpack_release
 from tests.support.cli_runner import Cli, CommandResult, run_cluster_commands
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster, to_base64
@@ -287,7 +287,7 @@ def test_replacing_the_only_node_does_not_stop_a_copy(cli: Cli, standby: str, tm
 @pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_rolling_upgrade_and_downgrade_of_the_source_do_not_stop_a_copy(cli: Cli, standby: str, tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release("5c0f149", tmp_path), "kvstore") as cluster:
+    with MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore") as cluster:
         main = source_of(cluster)
         with following(cli, main.address, standby, *MIRROR) as copy:
             for step, name in enumerate(cluster.names * 2):

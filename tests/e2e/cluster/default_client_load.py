@@ -1,6 +1,6 @@
 """A program that puts load on a cluster through the Python client with default settings. Its arguments are endpoints.
 
-The program uses only the client API of release 0.6.0, so that tests can also run it with that older client. For each
+The program uses only the client API of the previous release, so that tests can also run it with that client. For each
 line on standard input, it waits until every worker has made some more calls, and prints the errors so far as one line
 of JSON. When its input ends, it checks that no write was lost or applied twice.
 """
@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 import kvstore
 
 KEYS = 6
-"""Six keys are enough for each of three nodes to be the primary of some while a member runs 0.6.0."""
+"""Six keys are enough for each of three nodes to be the primary of some in the stored order."""
 CALLS = 6
 PAUSE_S = 0.01
 

@@ -31,7 +31,7 @@ UNUSED_ADDRESS = "127.0.0.4"
 
 
 class NamedCluster(ClusterHarness):
-    """Three members with a cluster secret, each with its own DNS cache. The nodes in `old` run release 0.6.0."""
+    """Three members with a cluster secret, each with its own DNS cache. The nodes in `old` run the previous release."""
 
     def __init__(self, directory: Path, *, old: Collection[str] = (), has_tls: bool = False) -> None:
         (directory / "secret").write_text("a secret that a clone knows, too")

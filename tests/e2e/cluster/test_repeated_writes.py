@@ -1,4 +1,4 @@
-"""A repeated write reaches its higher `w`, also with more nodes than replicas and while some run release 0.6.0."""
+"""A repeated write reaches its higher `w`, also with more nodes than replicas and in a mixed cluster."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from itertools import permutations
 
 import pytest
 
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
+from tests.e2e.cluster.mixed_cluster import PREVIOUS_RELEASE, MixedCluster, unpack_release
 from tests.support.faulty_links import ProxiedCluster
 from tests.support.http_client import JSON, Client, until_ok, wait_all_alive
 
@@ -20,13 +20,13 @@ LAG_S = 0.15
 
 
 class HalfUpgradedCluster(ProxiedCluster, MixedCluster):
-    """The nodes n1 and n2 run this release, and n3 to n5 run 0.6.0. n2 takes values of only one KiB."""
+    """The nodes n1 and n2 run this release, and n3 to n5 run the previous one. n2 takes values of only one KiB."""
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     directory = tmp_path_factory.mktemp("repeats")
-    mixed = HalfUpgradedCluster(directory, unpack_release("5c0f149", directory), "kvstore", nodes=5)
+    mixed = HalfUpgradedCluster(directory, unpack_release(PREVIOUS_RELEASE, directory), "kvstore", nodes=5)
     mixed.old = {"n3", "n4", "n5"}
     mixed.node_flags = {"n2": ("--value-bytes-max=1KiB",)}
     with mixed:

@@ -8,7 +8,7 @@ from itertools import permutations
 
 import pytest
 
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
+from tests.e2e.cluster.mixed_cluster import PREVIOUS_RELEASE, MixedCluster, unpack_release
 from tests.support.http_client import JSON, Client, until_ok, wait_all_alive
 
 LARGE = b"x" * 100_000
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.extended
 def cluster(tmp_path_factory):
     """Start n1 on the previous release, n2 with the same settings, and n3 with other settings."""
     directory = tmp_path_factory.mktemp("settings")
-    mixed = MixedCluster(directory, unpack_release("5c0f149", directory), "kvstore")
+    mixed = MixedCluster(directory, unpack_release(PREVIOUS_RELEASE, directory), "kvstore")
     mixed.old = {"n1"}
     mixed.node_flags = {
         "n1": LARGE_STRONG_FLAGS,

@@ -22,8 +22,8 @@ from tests.support.steady_load import TIMEOUT_S
 from tests.support.tls_cluster import enable_tls, wait_for_log
 from tests.support.tokens import ROOT_TOKEN
 
-RELEASE_0_5_0 = "ac93259"
-WAY_TO_UPGRADE = "Upgrade all nodes to 0.6.0 first, or stop all nodes"
+RELEASE_0_5_0, RELEASE_0_6_0 = "ac93259", "5c0f149"
+WAY_TO_UPGRADE = "Upgrade all nodes to 0.7.0 first, or stop all nodes"
 
 
 def test_rolling_upgrade_from_the_previous_release_and_its_rollback_keep_all_data(tmp_path: Path) -> None:
@@ -32,6 +32,34 @@ def test_rolling_upgrade_from_the_previous_release_and_its_rollback_keep_all_dat
         for name in (*cluster.names, "n1"):
             cluster.switch_release(name)
             assert read_every_kind(cluster, name) == before
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(300)
+def test_features_of_the_previous_release_stay_on_while_the_releases_are_mixed(tmp_path: Path) -> None:
+    """With five members, a change of the tokens needs the copies that the members store."""
+    (tmp_path / "root").write_text(ROOT_TOKEN)
+    flags = ["--root-token-file", str(tmp_path / "root")]
+    cluster = MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore", flags, nodes=5)
+    cluster.headers = {"Authorization": f"Bearer {ROOT_TOKEN}"}
+    with cluster:
+        for step, name in enumerate(("n1", "n2", "n3", "n1")):
+            cluster.switch_release(name)
+            for node in cluster.names:
+                wait_until(lambda: overview(cluster, node)["shared_orders"], f"shared primaries at {node}")  # noqa: B023
+                for method, path, body in (
+                    ("POST", "/v1/tokens", {"name": f"{node}-{step}", "allow": ["read:p/"]}),
+                    ("PUT", f"/v1/policies?prefix=p/{node}/", {"consistency": "weak", "r": 1 + step % 2}),
+                    ("PUT", "/v1/kv/bounded", {"step": step}),
+                    ("GET", "/v1/kv/bounded?max-staleness=1s", None),
+                    ("GET", "/v1/stats/keys", None),
+                    ("GET", "/v1/count?prefix=p/&consistency=weak", None),
+                ):
+                    headers = cluster.headers | (JSON if body else {})
+                    headers |= {"KV-Session": "new"} if "count" in path else {}
+                    with closing(Client(cluster.http_address(node))) as client:
+                        response = client.call(method, path, body and json.dumps(body).encode(), headers)
+                    assert response.status < 300, (node, path, response)
 
 
 @pytest.mark.extended
@@ -84,14 +112,10 @@ def overview(cluster: ClusterHarness, node: str) -> dict:
 
 
 @pytest.mark.extended
-def test_node_of_release_0_5_0_is_refused_with_the_way_to_upgrade(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release(RELEASE_0_5_0, tmp_path), "kvstore") as cluster:
+@pytest.mark.parametrize("release", [RELEASE_0_5_0, RELEASE_0_6_0])
+def test_node_of_an_earlier_release_is_refused_with_the_way_to_upgrade(tmp_path: Path, release: str) -> None:
+    with MixedCluster(tmp_path, unpack_release(release, tmp_path), "kvstore") as cluster:
         before = write_every_kind(cluster)
-        joining = cluster.add("n3")
-        wait_for_log(cluster, joining, WAY_TO_UPGRADE)
-        cluster.kill(joining)
-        cluster.names.remove(joining)
-
         assert cluster.terminate("n1") == 0
         cluster.old.remove("n1")
         cluster.spawn("n1")
@@ -106,19 +130,19 @@ def test_node_of_release_0_5_0_is_refused_with_the_way_to_upgrade(tmp_path: Path
         cluster.wait_ready("n1")
         status = Cli(cluster.endpoints)("status")
         assert WAY_TO_UPGRADE in " ".join((status.out.decode() + status.err).split())
+        with closing(Client(cluster.http_address("n3"))) as client:
+            assert client.call("PUT", "/v1/kv/refused?timeout=1s", b"").status == 503
 
         cluster.switch_release("n3")
         assert read_every_kind(cluster, "n3") == before
 
 
 @pytest.mark.extended
-def test_node_that_restarts_while_a_member_is_down_offers_request_ids_and_new_features(tmp_path: Path) -> None:
+def test_node_that_restarts_while_a_member_is_down_offers_request_ids(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster:
-        wait_until(lambda: overview(cluster, "n1")["protocol"] == 22, "n1 to hear from all members")
         cluster.kill("n3")
         assert cluster.terminate("n1") == 0
         cluster.restart("n1")
-        assert overview(cluster, "n1")["protocol"] == 22
         with closing(Client(cluster.http_address("n1"))) as client:
             wait_until(lambda: "kv-time" in client.call("GET", "/livez").headers, "n1 to offer request ids")
 

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S
-from kvstore.server.member.cluster_view import GATE_LAG_MS
 from tests.e2e.cluster.mixed_cluster import PREVIOUS_RELEASE, MixedCluster, unpack_release
 from tests.e2e.cluster.skewed_cluster import SkewedCluster
 from tests.support.cluster_harness import ClusterHarness, wait_until
@@ -101,12 +100,11 @@ def test_retry_at_a_node_of_the_other_release_is_not_applied_again(tmp_path: Pat
                 assert first.status == 200, first
                 first_results.append((line, uuid, first.json()["version"]))
 
-        def retry_everywhere(refusing: str = "") -> None:
+        def retry_everywhere() -> None:
             for line, uuid, version in first_results:
                 for node in cluster.names:
                     retry = send(cluster, line, uuid, node).json()
-                    is_refused = node == refusing and retry.get("code") == "idempotency-key-reused"
-                    assert is_refused or retry.get("version") == version, (node, retry)
+                    assert retry.get("version") == version, (node, retry)
             assert int(read(cluster, "n").body) == len(first_results) // 2
 
         write_at("n1")
@@ -121,54 +119,4 @@ def test_retry_at_a_node_of_the_other_release_is_not_applied_again(tmp_path: Pat
         cluster.switch_release("n1")
         write_at("n1")
         write_at("n2")
-        retry_everywhere(refusing="n1")  # It finds the claims of the writes from around its rollback.
-
-
-def restart_with_a_wrong_clock_and_correct_it(cluster: ClusterHarness, name: str, offset_ms: int) -> None:
-    (clock := cluster.directory / "clock").write_text(str(offset_ms))
-    cluster.node_environment[name] = {"KVSTORE_TEST_CLOCK": str(clock)}
-    assert cluster.terminate(name) == 0
-    cluster.spawn(name)
-    wait_until(lambda: "Clock skew" in str(cluster.unready_reason(name)), "the node to notice its clock")
-    clock.unlink()
-    cluster.wait_ready()
-
-
-def test_node_that_started_with_its_clock_behind_recognizes_a_write_from_before_the_upgrade(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore") as cluster:
-        first = send(cluster, "POST incr/n", uuid := uuid7(), "n1")
-        for name in reversed(cluster.names):
-            cluster.switch_release(name)
-
-        restart_with_a_wrong_clock_and_correct_it(cluster, "n1", -3_600_000)
-
-        assert send(cluster, "POST incr/n", uuid, "n1").json()["version"] == first.json()["version"]
-        assert read(cluster, "n").body == b"1"
-
-
-def test_previous_release_replays_the_write_of_a_node_that_started_with_its_clock_ahead(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore") as cluster:
-        cluster.switch_release("n1")
-        restart_with_a_wrong_clock_and_correct_it(cluster, "n1", 3_600_000)
-
-        first = send(cluster, "POST incr/n", uuid := uuid7(), "n1")
-
-        assert send(cluster, "POST incr/n", uuid, "n2").json().get("version") == first.json()["version"]
-
-
-def test_write_from_before_a_rollback_is_recognized_after_the_clocks_are_set_back(tmp_path: Path) -> None:
-    ahead_ms = 2 * GATE_LAG_MS
-    (clock := tmp_path / "clock").write_text(str(ahead_ms))
-    cluster = MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore")
-    cluster.old.clear()
-    cluster.node_environment = {name: {"KVSTORE_TEST_CLOCK": str(clock)} for name in cluster.names}
-    with cluster:
-        first = send(cluster, "POST incr/n", uuid := uuid7(ahead_ms), "n2")
-        cluster.switch_release("n1")
-
-        clock.unlink()
-        wait_until(lambda: uuid7() > uuid, "the clocks to reach the time in the UUID again", 60)
-        cluster.wait_ready()
-
-        assert send(cluster, "POST incr/n", uuid, "n2").json()["version"] == first.json()["version"]
-        assert read(cluster, "n").body == b"1"
+        retry_everywhere()

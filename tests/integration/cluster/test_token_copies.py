@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from itertools import combinations
 
 import pytest
@@ -10,11 +11,11 @@ from msgspec.structs import replace
 
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, initial_topology
+from kvstore.cluster.membership.upgrade_gate import MEMBER_PROTOCOLS
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
 from kvstore.cluster.monitors.agreed_time import AGREED_TIME, RELEASE_MARK
 from kvstore.cluster.protocol.messages.tokens import FetchTokens, StoreTokens
-from kvstore.cluster.protocol.versions import PREVIOUS_PROTOCOL
 from kvstore.cluster.tokens.copies import SAVED_TOKENS
 from kvstore.cluster.tokens.lease import TokenLease
 from kvstore.cluster.tokens.register import TokenRegister
@@ -40,7 +41,7 @@ class Members:
         await self.register(via).change(lambda *_: table, 2.0)
 
     async def write_unannounced(self, via: int, table: bytes) -> None:
-        """Change the table as the previous release does, or a coordinator that then dies."""
+        """Change the table as a coordinator does that then dies."""
         await self.cluster.nodes[via].locks.registers.of(TOKENS_KEY).change(lambda *_: table, 2.0)
 
     async def tables(self, *node_ids: int) -> list[bytes | None]:
@@ -180,29 +181,18 @@ async def test_change_of_a_dead_coordinator_is_shown_only_once_it_is_in_force() 
     assert await m.tables(m.c, m.d, m.e) == [b"new"] * 3
 
 
-async def test_members_confirm_nothing_that_the_previous_release_may_have_changed() -> None:
+async def test_saved_copy_grants_no_lease_after_a_rollback_that_the_member_saw() -> None:
     m = await five_members()
-    m.cluster.protocols[m.a] = PREVIOUS_PROTOCOL
-    await m.restart(m.a)
-    await asyncio.sleep(1)
-    await m.write(m.d, b"through the new release")
-    m.separate(m.a, m.b)
-    await m.write_unannounced(m.a, b"new")
-    assert await m.tables(m.c, m.d, m.e) == [None] * 3
-
-    # The others learn of the second upgrade, but cannot read the table.
-    del m.cluster.protocols[m.a]
-    await m.restart(m.a)
-    m.network.heal()
+    await asyncio.sleep(2)
     for node_id in m.a, m.b:
-        m.network.add_rule(Delivery.UNSENT, target=node_id)
-    await until(lambda: all(m.cluster.nodes[node_id].gate.is_open for node_id in (m.c, m.d, m.e)))
+        await m.cluster.kill(node_id)
+    assert None not in await m.tables(m.c, m.d, m.e)
+    metadata = (await m.cluster.kill(m.d)).metadata
+    generations = m.cluster.nodes[m.d].gate.generations | {m.a: 3}
+    metadata[MEMBER_PROTOCOLS] = json.dumps(generations).encode()
+    await m.cluster.start_node(m.d, m.cluster.nodes[m.d].engine.directory)
+    await asyncio.sleep(2)
     assert await m.tables(m.c, m.d, m.e) == [None] * 3
-
-    m.network.heal()
-    await asyncio.sleep(1)
-    m.separate(m.a, m.b)
-    assert await m.tables(m.c, m.d, m.e) == [b"new"] * 3
 
 
 async def test_saved_copy_grants_no_lease_after_a_rollback_that_no_member_saw() -> None:

@@ -127,7 +127,7 @@ class RequestLogNode:
     def _start(self, ceiling_ms):
         self.ballots = BallotClock(self, self.node_id, ceiling_ms, lambda _, done: done())
         self.unprepared = UnpreparedPuts(self.ballots, self.node_id, CLOCK_OFFSET_MS_MAX / 1000)
-        self.unprepared.leases._lent_until_ms = 0  # The previous release knows only its ballot ceiling.
+        self.unprepared.leases._lent_until_ms = 0  # A restarted node knows only its ballot ceiling.
         self.prepared = PreparedBallots(lambda _: self.state)
         self.watermark_before_start = self.ballots.ballot_at_age(PURGE_AFTER_MS - CLOCK_OFFSET_MS_MAX)
         self.committed_barrier = NONE

@@ -8,7 +8,6 @@ from kvstore.cluster.tokens.lease import TokenLease
 from tests.simulation.protocol.token_lease_model import (
     ESCAPE,
     CountsFromTheReply,
-    GrantsAfterARollback,
     GrantsWithAFetchedCopy,
     IgnoresNewerCopies,
     LetsALateReadWin,
@@ -30,10 +29,7 @@ def test_confirmed_copy_has_every_acknowledged_change(seeds: int) -> None:
         TakesTwoForAMajority,
         IgnoresNewerCopies,
         CountsFromTheReply,
-        *(
-            pytest.param(rare, marks=pytest.mark.extended)
-            for rare in (GrantsWithAFetchedCopy, GrantsAfterARollback, LetsALateReadWin)
-        ),
+        *(pytest.param(rare, marks=pytest.mark.extended) for rare in (GrantsWithAFetchedCopy, LetsALateReadWin)),
     ],
 )
 def test_schedules_catch_mutant(mutant: type[TokenLease]) -> None:

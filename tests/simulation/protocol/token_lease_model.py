@@ -1,9 +1,8 @@
 """A model of changes to the token table that some members miss, with the product's TokenLease.
 
-Five members exchange delayed heartbeats and copies across changing partitions. They lose their disks, are rolled back
-to the previous release and upgraded again, and enter new epochs. The table is a register on three of them, and the
-coordinator of a change may die before it tells anybody. A copy that is confirmed since some time must have every change
-that was acknowledged before that time.
+Five members exchange delayed heartbeats and copies across changing partitions. They lose their disks, and enter new
+epochs. The table is a register on three of them, and the coordinator of a change may die before it tells anybody. A
+copy that is confirmed since some time must have every change that was acknowledged before that time.
 """
 
 from __future__ import annotations
@@ -38,8 +37,6 @@ class TokenLeaseModel:
         self.lease_type = lease_type
         self.clock = MemberClock(1.0)
         self.epoch = 1
-        self.generations = dict.fromkeys(MEMBERS, 1)
-        """What each member knows about the release of member 0. An even generation is the previous release."""
         self.leases = {member: self._start(member, None) for member in MEMBERS}
         self.cut_off: set[int] = set()
         self.pending: list[tuple[int, Callable[[], object]]] = []
@@ -48,10 +45,7 @@ class TokenLeaseModel:
         """The newest acknowledged version at the end of each step."""
 
     def _start(self, member: int, saved: SavedCopy | None) -> TokenLease:
-        def generations() -> dict[int, int] | None:
-            return {0: self.generations[member]} if self.generations[member] % 2 else None
-
-        return self.lease_type(member, self.clock, lambda: _topology(self.epoch), generations, lambda: True, saved)
+        return self.lease_type(member, self.clock, lambda: _topology(self.epoch), dict, lambda: True, saved)
 
     def violation(self) -> str | None:
         for self.step in range(1, STEPS):
@@ -90,8 +84,6 @@ class TokenLeaseModel:
                 self.leases[member] = self._start(member, None)
         if random.random() < 0.01:
             self.epoch += 1
-        if random.random() < 0.04 and len(side := self._side_of(0)) >= 3:  # The startup check needs a majority.
-            self.generations |= dict.fromkeys(side, self.generations[0] + 1)
 
     def _read_and_change(self) -> None:
         for member, lease in self.leases.items():
@@ -101,15 +93,13 @@ class TokenLeaseModel:
         coordinator = self.random.choice(MEMBERS)
         if self.random.random() < 0.3 and self._reaches_table(coordinator):
             self.committed += 1
-            if coordinator == 0 and self.generations[0] % 2 == 0:
-                self.acknowledged[-1] = self.committed
-            elif self.random.random() < 0.8:
+            if self.random.random() < 0.8:
                 copy, stored = TableCopy(self.epoch, self.committed, b""), set[int]()
                 for member in MEMBERS:
                     self._send(coordinator, member, partial(self._store, coordinator, member, copy, stored))
 
     def _store(self, coordinator: int, member: int, copy: TableCopy, stored: set[int]) -> None:
-        if self.generations[member] % 2 == 0 or self.leases[member].adopt(copy):
+        if self.leases[member].adopt(copy):
             stored.add(member)
         if copy.epoch == self.epoch and self.leases[coordinator].is_majority(stored):
             self.acknowledged[-1] = max(self.acknowledged[-1], copy.version)
@@ -125,8 +115,6 @@ class TokenLeaseModel:
             effect()
 
     def _reply(self, asker: int, member: int, sent_s: float) -> None:
-        if member != 0 and self.random.random() < 0.1:
-            self.generations[member] = max(self.generations[member], self.generations[asker])
         report, copy = self.leases[member].report(), self.leases[member].copy
 
         def on_reply() -> None:
@@ -163,11 +151,6 @@ class GrantsWithAFetchedCopy(TokenLease):
         if self.copy is None and copy.epoch == self._topology().epoch:
             return self.note_read(self.begin_read(), copy.version, copy.table)
         return super().adopt(copy)
-
-
-class GrantsAfterARollback(TokenLease):
-    def _has_read(self) -> bool:
-        return self.saved is not None and self.saved.generations is not None
 
 
 class LetsALateReadWin(TokenLease):

@@ -43,7 +43,7 @@ from kvstore.server.http.handlers.copies import reject_copy_if_promoted
 from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import register_errors, require_upgraded_members
+from kvstore.server.http.responses.failures import register_errors
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 from kvstore.storage.ballot import version_text
@@ -133,8 +133,7 @@ def _given_settings(body: Struct) -> dict[PolicySetting, int | str | None]:
 
 async def _store_policy(context: RequestContext, change: Policy | PolicyUpdate) -> Response:
     prefix = validation.policy_prefix(context.params.prefix, literal=context.params.literal).encode()
-    if any(getattr(change, setting.field) for setting in CONSISTENCY_SETTINGS):
-        require_upgraded_members(context.service.view, "a policy with consistency, r, w or writes_need")
+
     before, after, unconfirmed = await _change_policy(context, change)
     (described,) = await _describe_with_usage(context, {prefix: after.by_prefix.get(prefix, NO_POLICY)})
     warnings = policy_warnings(before, after, prefix, change)
@@ -337,7 +336,7 @@ async def _describe_with_usage(context: RequestContext, policies: dict[bytes, Po
 def _describe_step(step: RollbackStep, now_ms: int) -> dict[str, Any]:
     fields = {"key": step.key.decode(), "version": step.version and version_text(step.version), "action": step.action}
     entry = {} if step.entry is None else {"entry": _describe_entry(step.entry)}
-    # A client of release 0.6.0 cannot decode a reason that it does not know.
+    # The HTTP API has a field of its own for this reason.
     reason = {"wrong_clock": True} if step.reason == "wrong-clock" else {"reason": step.reason}
     optional = {**reason, "ttl": step.ttl_s(now_ms)}
     return fields | entry | {name: value for name, value in optional.items() if value is not None}

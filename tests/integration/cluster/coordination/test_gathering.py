@@ -23,7 +23,6 @@ from kvstore.cluster.protocol.messages.replication import (
     ForwardMany,
     ReadBackResult,
 )
-from kvstore.cluster.protocol.versions import PREVIOUS_PROTOCOL
 from kvstore.storage.request_log import RequestId
 from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, Cluster, Delivery, form_cluster
 from tests.support.message_recorder import RecordedRequests, record_requests
@@ -128,9 +127,9 @@ async def test_only_retry_safe_writes_move_on_when_the_message_is_lost(writer: W
     assert writer.cluster.values_on_disk(writer.keys[1]) == [None, None, None]
 
 
-async def test_writes_are_sent_separately_to_a_primary_that_was_just_rolled_back(writer: Writer) -> None:
+async def test_writes_are_sent_separately_after_their_shared_message_could_not_be_sent(writer: Writer) -> None:
+    writer.cluster.network.add_rule(Delivery.UNSENT, ForwardBatches)
     outcomes = asyncio.gather(*[writer.submit(key, PUT) for key in writer.keys[:2]])
-    writer.cluster.nodes[writer.primary].protocol = PREVIOUS_PROTOCOL
     assert list(map(type, await outcomes)) == [WriteOk, WriteOk]
     assert writer.messages == [ForwardBatches, Forward, Forward]
 

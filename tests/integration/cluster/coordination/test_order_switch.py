@@ -9,7 +9,6 @@ from kvstore.cluster.coordination.writing.ownership_lease import ASK_MS
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.replication import Accept, Prepare
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_PROTOCOL
 from tests.support.in_process_cluster import MANY_KEYS, Cluster, Delivery, form_cluster, until
 
 KEYS = MANY_KEYS[:24]
@@ -35,16 +34,6 @@ async def borrowed_key(cluster: Cluster) -> bytes:
     key = next(key for key in KEYS if cluster.topology.replicas_of(key)[0] == 1)
     await until(lambda: owners(cluster, key, cluster.nodes[0].ballots.now_ms()) == [0], 2)
     return key
-
-
-async def test_replica_set_has_one_primary_only_while_all_members_are_upgraded() -> None:
-    cluster = await form_cluster(protocols={2: PREVIOUS_PROTOCOL})
-    assert primaries(cluster) == stored_primaries(cluster)
-    for protocol, expected in (LATEST_PROTOCOL, [0] * 8), (PREVIOUS_PROTOCOL, stored_primaries(cluster)):
-        cluster.protocols[2] = protocol
-        await cluster.start_node(2, await cluster.kill(2))
-        await asyncio.sleep(1)
-        assert primaries(cluster) == expected
 
 
 async def test_all_nodes_spread_the_primaries_once_two_report_a_distant_member() -> None:
@@ -100,14 +89,13 @@ async def test_restarted_lender_starts_after_the_requests_that_it_has_lent(is_gr
     _, until_ms = cluster.nodes[0].order_switch.leases.borrowed[1]
     assert until_ms > cluster.nodes[1].ballots.now_ms()
     await cluster.add(1, directory=await cluster.kill(1))
-    assert cluster.nodes[1].ballots.latest_ms() >= until_ms  # The previous release owns only later requests.
+    assert cluster.nodes[1].ballots.latest_ms() >= until_ms
 
 
-async def test_request_has_one_owner_although_a_cut_off_node_misses_a_rollback() -> None:
+async def test_request_has_one_owner_although_a_cut_off_node_misses_the_restart_of_its_lender() -> None:
     cluster = await form_cluster()
     key = await borrowed_key(cluster)
     cluster.network.cut_off(0)
-    cluster.protocols[1] = PREVIOUS_PROTOCOL
     await cluster.start_node(1, await cluster.kill(1))
     now_ms = cluster.nodes[0].ballots.now_ms()
     assert cluster.nodes[0].order_switch.is_shared

@@ -14,7 +14,6 @@ from kvstore.cluster.coordination.writing.fast_path_rules import QUIET_PERIOD_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Unknown, WriteOk, WriteRequest
 from kvstore.cluster.protocol.messages.replication import Forward, ForwardBatches
-from kvstore.cluster.protocol.versions import PREVIOUS_PROTOCOL
 from kvstore.storage.request_log import RequestId
 from tests.integration.cluster.coordination.test_gathering import Writer
 from tests.integration.cluster.request_helpers import reject_as_overloaded
@@ -115,9 +114,9 @@ async def test_each_write_keeps_its_deadline(client: Client) -> None:
     assert list(map(type, await asyncio.gather(*outcomes))) == [WriteOk, Unknown, WriteOk]
 
 
-async def test_primary_that_was_just_rolled_back_gets_each_write_alone(client: Client) -> None:
+async def test_primary_gets_each_write_alone_after_their_shared_message_could_not_be_sent(client: Client) -> None:
+    client.cluster.network.add_rule(Delivery.UNSENT, ForwardBatches)
     outcomes = asyncio.gather(*map(client.put, client.keys[:3]))
-    client.cluster.nodes[client.primary].protocol = PREVIOUS_PROTOCOL
     assert set(map(type, await outcomes)) == {WriteOk}
     assert client.messages == [ForwardBatches, Forward, Forward, Forward]
 

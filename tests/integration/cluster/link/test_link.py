@@ -591,6 +591,7 @@ class NewRequest(msgspec.Struct, array_like=True, tag=FIRST_NEW_TAG):
 
 async def test_new_request_is_not_sent_to_the_previous_release(pair: LinkedPair, monkeypatch) -> None:
     monkeypatch.setattr("kvstore.cluster.link.incoming.LATEST_PROTOCOL", PREVIOUS_PROTOCOL)
+    monkeypatch.setattr("kvstore.cluster.link.outgoing.LATEST_PROTOCOL", PREVIOUS_PROTOCOL + 1)
     monkeypatch.setattr("kvstore.cluster.link.frames.decode_request", msgspec.msgpack.Decoder(NewRequest).decode)
     dialler = await pair.connect()
     replies: list[PeerResult] = []
@@ -605,8 +606,23 @@ async def test_new_request_is_not_sent_to_the_previous_release(pair: LinkedPair,
 async def test_peer_without_a_claim_is_refused_as_too_old(pair: LinkedPair, old: str) -> None:
     pair.without_claim = {old}
     dialler = pair.dial(await pair.listen())
-    await until(lambda: dialler.is_too_old if old == "a" else dialler.rejection == RELEASE_TOO_OLD)
+    await until(lambda: dialler.too_old is not None if old == "a" else dialler.rejection == RELEASE_TOO_OLD)
     assert not dialler.has_connected
     pair.without_claim.clear()
     await until(lambda: dialler.is_up)
-    assert (dialler.is_too_old, dialler.rejection) == (False, "")
+    assert dialler.rejection == ""
+
+
+async def test_listener_with_an_earlier_protocol_is_refused_as_too_old(pair: LinkedPair, monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.cluster.link.incoming.LATEST_PROTOCOL", PREVIOUS_PROTOCOL - 1)
+    dialler = pair.dial(await pair.listen())
+    await until(lambda: dialler.too_old == _identity("a"))
+    assert not dialler.has_connected
+
+
+@pytest.mark.parametrize("protocol", [PREVIOUS_PROTOCOL - 1, PREVIOUS_PROTOCOL])
+async def test_caller_is_disconnected_if_its_heartbeat_has_an_earlier_protocol(pair: LinkedPair, protocol: int) -> None:
+    dialler = await pair.connect()
+    dialler.send(Heartbeat(1, 2, protocol=protocol), lambda *_: None)
+    await until(lambda: bool(pair.downs or pair.requests))
+    assert bool(pair.requests) == (protocol == PREVIOUS_PROTOCOL)

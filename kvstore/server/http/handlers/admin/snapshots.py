@@ -33,7 +33,6 @@ from kvstore.server.http.handlers.admin.membership import EmptyBody
 from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly
 from kvstore.server.http.parsing.media_types import asks_for
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import require_upgraded_members
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import NOSNIFF, Response, json_response
 from kvstore.storage.ranges import key_of
@@ -160,12 +159,10 @@ async def restore(context: RequestContext) -> Response:
 
 
 def _needs_all_replicas(context: RequestContext, part: RestorePart) -> bool:
-    """Return True if a key of the part has writes_need=all. Raises Problem if a member cannot follow the policies."""
+    """Return True if a key of the part has writes_need=all."""
     cluster = context.service.cluster
     restored = next((entry.value for entry in part.entries if entry.key == POLICIES_KEY), None)
     index = ConsistencyPolicies(PolicyTable.decode(restored)) if restored else context.service.view.policies.consistency
-    if restored and index.prefixes:
-        require_upgraded_members(context.service.view, "a backup whose policies have consistency settings")
     keys = (entry.key for entry in part.entries if entry.key[0] and index.policy_of(entry.key).writes_need == "all")
     if (key := next(keys, None)) is not None and (down := cluster.down_members()):
         detail = (

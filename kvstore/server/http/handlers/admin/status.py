@@ -22,7 +22,6 @@ from kvstore.server.http.access.identification import identity_header
 from kvstore.server.http.handlers.admin.cluster_health import cluster_health
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
-from kvstore.server.http.responses.failures import require_upgraded_members
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 from kvstore.server.member.cluster_operations import Unreachable
@@ -135,7 +134,6 @@ async def recent_traffic(context: RequestContext) -> Response:
 
 async def hot_keys(context: RequestContext) -> Response:
     """Handle GET /v1/stats/keys: respond with the cluster's busiest keys and prefixes that the caller may read."""
-    require_upgraded_members(context.service.view, "the list of hot keys")
     context.exclude_from_latency()  # Waiting for a hung member does not show that this node is overloaded.
     return json_response(await context.service.cluster.hot_keys(context.caller.permissions))
 

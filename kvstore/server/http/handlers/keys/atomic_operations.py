@@ -176,7 +176,8 @@ async def _request_id_of(
     )
     if (uuid := keys.uuid_of(context)) is not None:
         request_id = from_uuid7(uuid, crc32(atomic_write_fingerprint([(context.name, edit)])))
-        return request_id if await uuids.prepare(context, request_id) and not needs_record else None
+        await uuids.prepare(context, request_id)
+        return None if needs_record else request_id
     if needs_record:
         return None
     name, *fields = fingerprint_fields(action)

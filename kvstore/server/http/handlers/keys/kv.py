@@ -50,7 +50,7 @@ from kvstore.server.http.parsing.conditions import (
 from kvstore.server.http.parsing.media_types import content_type_to_store, require_acceptable
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import key_problem, require_upgraded_members, version_lost_problem
+from kvstore.server.http.responses.failures import key_problem, version_lost_problem
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import (
     ESTIMATE,
@@ -69,7 +69,6 @@ from kvstore.storage.request_log import RequestId
 
 _SANDBOX = "Content-Security-Policy: sandbox\r\n"
 """The header that stops a stored HTML page from running scripts in this node's origin when a browser opens it."""
-BOUND_FEATURE = "a read with max-staleness"
 QUEUE_TICKETS_MAX = 16
 """The number of keys for which one connection remembers the client's queue ticket (the `KV-Turn` header). The limit
 bounds memory use.
@@ -122,7 +121,6 @@ def begin_get(context: RequestContext, body: bytes) -> None:
     read = ReadRequest(context.name, params.level, params.reads_needed, params.timeout_s, fence, params.at_least)
     if params.max_staleness_s is not None:
         reject_with_bound(fence=fence)
-        require_upgraded_members(context.service.view, BOUND_FEATURE)
         in_session = context.session is not None or _is_python_session(context)
         read = replace(read, max_staleness_s=params.max_staleness_s, in_session=in_session)
     respond: OnOutcome = partial(context.build_and_send, _read_response, context, read, condition)
@@ -236,7 +234,8 @@ async def _write_unless_promoted(context: RequestContext, write_headers: _WriteH
 async def _write_after_preparing(
     context: RequestContext, write_headers: _WriteHeaders, value: bytes | None, request_id: RequestId
 ) -> None:
-    _write(context, write_headers, value, request_id if await uuids.prepare(context, request_id) else None)
+    await uuids.prepare(context, request_id)
+    _write(context, write_headers, value, request_id)
 
 
 async def _write_after_waiting(context: RequestContext, write: WriteRequest, headers: _WriteHeaders) -> None:

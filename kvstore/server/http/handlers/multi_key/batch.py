@@ -18,7 +18,6 @@ from kvstore.api.rules import validation
 from kvstore.cluster.model.consistency import BOUNDED, Level
 from kvstore.cluster.model.requests import DELIVERY_FLAGS
 from kvstore.server.http.handlers.copies import exempt_policies, reject_copy_if_promoted
-from kvstore.server.http.handlers.keys.kv import BOUND_FEATURE
 from kvstore.server.http.handlers.multi_key.batch_parsing import CHANGE_NAMES, ReceivedOperation, parse_batch, summarize
 from kvstore.server.http.handlers.multi_key.batch_run import prepare_run
 from kvstore.server.http.idempotency.replication import FirstAttempt, not_replicated, replicate_keys, time_left_s
@@ -26,7 +25,6 @@ from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import require_upgraded_members
 from kvstore.server.http.responses.receipts import batch_receipt, flag_fields, proven_age_field
 from kvstore.server.http.responses.response import REPLAYED, Response, json_response
 from kvstore.storage.ballot import NONE
@@ -67,7 +65,6 @@ async def _follow_session(
     context: RequestContext, session: SessionVersions, operations: Sequence[ReceivedOperation]
 ) -> None:
     """Make room for a batch's keys in its session, or else make it strong, and wait for the session's weak changes."""
-    require_upgraded_members(context.service.view, "a batch in a session")
     steps = [(each.op, each.key.encode()) for each in map(summarize, operations) if isinstance(each.key, str)]
     is_weak = context.params.level is not Level.STRONG
     has_room = session.reserve_all((key, is_weak and op in CHANGE_NAMES) for op, key in steps)
@@ -85,7 +82,6 @@ def _check_bounded(context: RequestContext, operations: Sequence[ReceivedOperati
     """Check a batch that has a bound on staleness. The replay for an idempotency key would not keep that bound."""
     validation.reject_with_bound(**{str(IDEMPOTENCY_KEY): context.request.headers.get(IDEMPOTENCY_KEY)})
     validation.require_only_gets(any(summarize(each).op in ("put", "delete", *CHANGE_NAMES) for each in operations))
-    require_upgraded_members(context.service.view, BOUND_FEATURE)
 
 
 async def replicate_replayed(context: RequestContext, first: FirstAttempt) -> Response:

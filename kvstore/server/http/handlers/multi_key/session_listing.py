@@ -27,7 +27,7 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import failure_problem, key_problem, require_upgraded_members
+from kvstore.server.http.responses.failures import failure_problem, key_problem
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.member.cluster_operations import await_outcome
 from kvstore.storage.ballot import ballot_of
@@ -52,7 +52,6 @@ async def page_in_session(
     """Read a page of the given parts of the request's range. Raises Problem."""
     session, service, began_s = context.session, context.service, monotonic()
     assert session is not None
-    require_upgraded_members(service.view, "a listing or a count in a session")
 
     def left_s() -> float:
         return max(request.timeout_s - (monotonic() - began_s), request.timeout_s * (1 - sessions.DELIVERY_SHARE))

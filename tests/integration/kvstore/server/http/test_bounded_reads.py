@@ -14,9 +14,3 @@ async def test_bound_comes_before_the_default_of_a_prefix(node: HttpNode) -> Non
         await node.request("POST", "/v1/batch?max-staleness=1s", json=GET),
     ):
         assert "consistency=bounded" in response.headers["KV-Receipt"]
-
-
-async def test_bound_is_refused_while_a_member_runs_the_previous_release(node: HttpNode) -> None:
-    node.view.gate.is_open = False
-    assert (await node.request("GET", "/v1/kv/p/k?max-staleness=1s")).json["code"] == "not-yet-supported"
-    assert (await node.request("POST", "/v1/batch?max-staleness=1s", json=GET)).json["code"] == "not-yet-supported"

@@ -222,12 +222,3 @@ async def test_stricter_writes_need_is_refused_while_a_member_is_down(node_with_
 )
 async def test_invalid_setting_is_refused(node: HttpNode, settings: dict[str, Any]) -> None:
     assert (await node.request("PUT", "/v1/policies?prefix=p/", json=settings)).status == 400
-
-
-async def test_settings_can_only_be_removed_while_a_member_runs_the_previous_release(node: HttpNode) -> None:
-    await set_policy(node, "p/", writes_need="strong")
-    node.view.gate.is_open = False
-    assert (await node.request("PATCH", "/v1/policies?prefix=p/", json={"r": 1})).json["code"] == "not-yet-supported"
-    assert (await node.request("PUT", "/v1/kv/p/k?consistency=weak")).status == 400
-    assert (await node.request("PATCH", "/v1/policies?prefix=p/", json={"writes_need": None})).status == 200
-    assert (await node.request("PUT", "/v1/kv/p/k?consistency=weak")).status == 200

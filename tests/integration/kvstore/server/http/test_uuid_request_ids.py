@@ -67,7 +67,6 @@ async def test_put_writes_no_idempotency_record_and_other_keys_keep_theirs(node)
     def records():
         return sum(key.startswith(b"\0decision/") for key in node.engine.directory.states)
 
-    await wait_until(lambda: node.view.cluster_time_ms() > node.view.mixed_until_ms + 100)
     assert (await send(node, "PUT /v1/kv/k", uuid7(), b"v")).status == 200
     assert records() == 0
     version4 = "0b6f1c52-7d3e-4a89-b1c4-52e9a7d0f316"
