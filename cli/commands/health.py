@@ -139,7 +139,7 @@ def _parse_answer(endpoint: str, status: int, body: bytes, ignore_policies: bool
         case 400, {"code": "bad-parameter", "detail": str(detail)}:
             return _Answer(ExitCode.USAGE, detail, is_final=True)
         case 404, _:
-            advice = "Ask a node of 0.7.0 or later, or run `kvstore health` with every node as an endpoint"
+            advice = "Let a proxy pass /v1/cluster/health, or run `kvstore health` with every node as an endpoint"
             return _Answer(ExitCode.UNREACHABLE, f"{endpoint} has no health check for the cluster. {advice}.")
         case _, {"detail": str(detail)}:
             reason = detail.rstrip(".")

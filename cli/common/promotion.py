@@ -8,10 +8,10 @@ from kvstore.cli.common import signals
 from kvstore.cli.common.connect import no_response_as_unreachable
 from kvstore.cli.common.errors import CommandFailed, exit_code_of
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.locations import CopyLocation, addresses_where, parse_location
+from kvstore.cli.common.locations import CopyLocation, parse_location
 from kvstore.cli.common.terminal.output import show_fields
 from kvstore.errors import Unsupported
-from kvstore.tools.copy.endpoint import ATTEMPT_TIMEOUT_S, StoreEndpoint
+from kvstore.tools.copy.endpoint import ATTEMPT_TIMEOUT_S
 
 
 def set_promoted(options: CliOptions, address: str, is_promoted: bool) -> None:
@@ -24,16 +24,14 @@ def set_promoted(options: CliOptions, address: str, is_promoted: bool) -> None:
         if location.kind != "cluster":
             raise
         raise CommandFailed(
-            "Unsupported feature: a node is older than 0.6.0, or a proxy blocks /v1/promotion. Nothing was "
-            "changed. Upgrade all nodes, or kill every copy into this cluster and revoke its access token.",
+            "Unsupported feature: a proxy seems to block /v1/promotion. Nothing was changed. Use the address of a "
+            "node, or kill every copy into this cluster and revoke its access token.",
             exit_code_of(error),
         ) from None
     show_fields({"promoted": is_promoted}, options.output)
 
 
 async def _set_promoted(location: CopyLocation, is_promoted: bool) -> None:
-    if is_promoted and location.kind == "cluster" and await addresses_where(_ignores_promotion, location, ""):
-        raise Unsupported("A node of an older release would accept the writes of a copy.")
     store = location.create_store()
     try:
         with no_response_as_unreachable():
@@ -41,8 +39,3 @@ async def _set_promoted(location: CopyLocation, is_promoted: bool) -> None:
             await store.copy_state("", ATTEMPT_TIMEOUT_S).set_promoted(is_promoted)
     finally:
         await store.close()
-
-
-async def _ignores_promotion(node: StoreEndpoint) -> bool:
-    lineage = await node.copy_state.lineage()
-    return lineage.marks is not None and lineage.promotion is None

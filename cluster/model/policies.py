@@ -41,7 +41,7 @@ class Policy(Struct, frozen=True, omit_defaults=True):
     """The settings for one prefix, which policy_settings.py describes. A setting of 0 is not set.
 
     The stored form always has the fields with a default factory, and the others only if they are set. So a policy
-    without consistency settings has the same bytes as in release 0.6.0, which ignores fields that it does not know.
+    without consistency settings has the same bytes as in the releases before those settings.
     """
 
     keep_versions: int = field(default_factory=int)

@@ -327,7 +327,7 @@ def pack_result(result: object) -> object:
 
 
 def pack_erased(key: str) -> object:
-    """Return what replaces an erased value. A client of 0.6.0 would take the code `result-erased` for a rejection."""
+    """Return what replaces an erased value. It is a stored format, which decodes to the error `result-erased`."""
     return [OutcomeUnknown.code, result_erased(key).detail, {"erased_key": key}]
 
 

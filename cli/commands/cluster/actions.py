@@ -121,8 +121,7 @@ class ClusterActions:
 
         If the user has accepted that loss, start the recovery and wait for it to end.
         """
-        fields = {"keep_tokens": True} if keep_tokens else {}  # A node of release 0.6.0 rejects this field.
-        loss = await self._client.post(RECOVER, DataLoss, **fields)
+        loss = await self._client.post(RECOVER, DataLoss, keep_tokens=keep_tokens)
         if running := await self._client.find_running(loss.forgotten):
             raise CommandFailed(describe_running_members(running), ExitCode.CONDITION_FAILED)
         if not accept_data_loss:
@@ -134,7 +133,9 @@ class ClusterActions:
                 f"{' --keep-tokens' if keep_tokens else ''}",
                 ExitCode.USAGE,
             )
-        recovery = self._client.post(RECOVER, DataLoss, accept_data_loss=True, loss_id=loss_id or loss.id, **fields)
+        recovery = self._client.post(
+            RECOVER, DataLoss, accept_data_loss=True, loss_id=loss_id or loss.id, keep_tokens=keep_tokens
+        )
         show_loss(await signals.track_change("the recovery", recovery), self._output)
         await wait_for_change(self._client, (await self._fetch_progress()).change, is_forced=True)
 

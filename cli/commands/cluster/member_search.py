@@ -44,7 +44,7 @@ async def find_running(nodes: Nodes, overviews: Sequence[ClusterOverview], names
 def _http_addresses(member: MemberOverview, members: Sequence[MemberOverview]) -> set[str]:
     """Return the member's advertised address, or else its peer host with the HTTP ports of the responding nodes.
 
-    A node of release 0.6.0 forgets the advertised addresses when it restarts, and does not search by itself.
+    A node knows no address of a member that it has not reached since it got its data directory.
     """
     if known := member.http or member.last_http:
         return {known}

@@ -109,7 +109,7 @@ async def require_policy_access(location: CopyLocation, store: StoreEndpoint, wa
             await store.policies()
     except Unsupported as error:
         raise CommandFailed(
-            f"Unsupported feature: {role} has no policies, because it is older than 0.6.0; upgrade all its nodes. "
+            f"Unsupported feature: {role} has no policies, or a proxy blocks /v1/policies. "
             "Nothing was copied. To copy only the keys, leave out --policies.",
             exit_code_of(error),
         ) from None

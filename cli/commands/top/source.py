@@ -9,9 +9,8 @@ import msgspec
 from kvstore.api.bodies.hot_keys import HotKeysReport
 from kvstore.api.bodies.stats_report import StatsReport
 from kvstore.api.paths import HOT_KEYS, STATS
-from kvstore.backends.cluster.encoding.unsupported import NOT_YET_SUPPORTED
 from kvstore.cli.common.admin.client import QUERY_TIMEOUT_S, AdminClient, NodeFailure, all_failed_error
-from kvstore.errors import KvstoreError, Unavailable, Unsupported
+from kvstore.errors import KvstoreError, Unavailable
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes
@@ -34,8 +33,6 @@ class StatsSource:
             try:
                 report = await self._fetch_from(address)
             except KvstoreError as error:
-                if self._of_keys and (isinstance(error, Unsupported) or error.code == NOT_YET_SUPPORTED):
-                    raise  # No other node has the report until all members are upgraded.
                 failures[address] = NodeFailure(address, error)
                 continue
             self._addresses.sort(key=failures.__contains__)

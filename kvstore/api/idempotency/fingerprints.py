@@ -5,7 +5,7 @@ leaves out node settings, Python names, and delivery options (consistency level,
 
 An idempotency record has two fields for the fingerprint, and both get the same value. Records that 0.6.0 or earlier
 wrote have an obsolete 16-byte hash in the first field. Those of 0.1.0 have only that hash, so they cannot be compared.
-The first field must not stay empty, because a node of 0.6.0 treats transactions with equal first fields as retries.
+The first field must not stay empty, because a node treats transactions with equal first fields as retries.
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ class HttpCopyState:
             response = await self._nodes.send(request, self._timeout_s)
         except KvstoreError as error:
             if error.status in (404, 405) or error.code == "status-403":
-                detail = f"Unsupported route {request.path}: a proxy blocks it, or the node is older than 0.6.0."
+                detail = f"Unsupported route {request.path}: a proxy seems to block it."
                 raise Unsupported(detail, status=error.status, feature="copy-state") from error
             raise
         return decode_response(response, lambda response: decode(response.json()), is_read=request.is_read)

@@ -24,8 +24,7 @@ from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.history import ChangesPage, HistoryPage, PlanPage, PolicyResult, Restorable
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
 from kvstore.cluster.model.policy_settings import SETTINGS
-from kvstore.cluster.model.restoration import OWNED, Restoration
-from kvstore.cluster.runtime.clock import SystemClock
+from kvstore.cluster.model.restoration import Restoration
 from kvstore.errors import ConditionFailed, NotApplied, NotFound, Unsupported
 
 _LAST_KEY = "\U0010ffff" * 8
@@ -138,13 +137,7 @@ def _entry_of(key: str, item: Mapping[str, Any]) -> values.HistoryEntry:
 def _restorable_of(key: str, body: Mapping[str, Any]) -> Restorable | None:
     if not (entries := _entries_of(key, body)):
         return None
-    entry = entries[0]
-    if "rollback" in body:
-        return entry.value, convert(body["rollback"], Restoration)
-    if body.get("owned"):  # A node of release 0.6.0 says only this, and the time at which the value expires.
-        return entry.value, Restoration(refusal=OWNED)
-    expires_at_ms = round(entry.expires_at.timestamp() * 1000) if entry.expires_at else 0
-    return entry.value, Restoration.of_value(entry.content_type, expires_at_ms, SystemClock().wall_ms())
+    return entries[0].value, convert(body["rollback"], Restoration)
 
 
 def _changes_page_of(prefix: str, body: Mapping[str, Any]) -> ChangesPage:

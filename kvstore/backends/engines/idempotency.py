@@ -75,7 +75,7 @@ class IdempotencyRecord:
         self._attempt_results: list[list[Any]] = []
 
     async def locate(self, call: EngineCall) -> None:
-        """Move the key to the user's own records, unless a client of 0.6.0 has stored it among the shared ones."""
+        """Move the key to the user's own records, unless an attempt without a user has stored a shared record."""
         if self._is_located:
             return
         tenant = await call.tenant()

@@ -14,15 +14,12 @@ from kvstore.api.paths import ACCEPT_PARTIAL, RESTORE, SNAPSHOTS
 from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.forgetting import RETENTION_MS
 from kvstore.cluster.model.snapshot_bodies import USUAL_LEAD_MS_MAX, RestorePart, Snapshot
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError
-from kvstore.server.auth import tokens
-from kvstore.server.auth.restored_tokens import as_expired
 from kvstore.storage.ballot import EPOCH_MS, ballot_of
 from kvstore.tools.backup.chain import chain_entries, in_blocks
 from kvstore.tools.backup.file import Backup, OnProgress
@@ -115,20 +112,12 @@ async def restore(
         await asyncio.sleep(lead_ms / 1000)  # The old cluster may have kept this lead until it stopped.
 
     async def send(entries: Sequence[SnapshotEntry], timeout_s: float = STEP_TIMEOUT_S) -> None:
-        sent = tuple(entries if keep_tokens else map(_with_expired_tokens, entries))
-        await _post(nodes, RESTORE, replace(part, entries=sent), dict, timeout_s)
+        await _post(nodes, RESTORE, replace(part, entries=tuple(entries)), dict, timeout_s)
         on_written(entries)
 
     await send((), BEGIN_TIMEOUT_S)
     await for_each_concurrently(in_blocks(chain_entries(chain)), send, CONCURRENT_PARTS)
     await _post(nodes, RESTORE, replace(part, is_last=True), dict, STEP_TIMEOUT_S)
-
-
-def _with_expired_tokens(entry: SnapshotEntry) -> SnapshotEntry:
-    """Expire the tokens if the entry is the token table, because a node before 0.7.0 restores them as they are."""
-    if entry.key != TOKENS_KEY:
-        return entry
-    return replace(entry, value=tokens.encode(as_expired(tokens.decode(entry.value), SystemClock().wall_ms())))
 
 
 async def accept_partial(nodes: Nodes) -> bool:

@@ -10,11 +10,10 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from itertools import count, permutations, product, starmap
 
-from kvstore.backends.cluster.encoding.unsupported import NOT_YET_SUPPORTED
 from kvstore.backends.credentials import Credentials
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
-from kvstore.errors import KvstoreError, Unsupported
+from kvstore.errors import KvstoreError
 from kvstore.loadtest.levels.choices import Choice, choices_for, session_and_bounded_choices
 from kvstore.loadtest.levels.members import Members
 from kvstore.loadtest.levels.requests import Requests
@@ -109,7 +108,7 @@ class Measurement:
         async with AsyncExitStack() as stack:
             users = [_User(await self._connect(stack), f"{self._prefix}{number}/") for number in range(user_count)]
             await asyncio.gather(*(self._warm_up(client) for user in users for client in user.clients.values()))
-            samples.choices.update({choice: ChoiceSamples() for choice in await self._choices(users[0])})
+            samples.choices.update({choice: ChoiceSamples() for choice in self._choices()})
             if (workload := self._settings.workload) is not None:
                 self._workload = WorkloadSender(workload, list(samples.choices), self._run_prefix)
             samples.replication_ms = await self._replication_ms(users[0])
@@ -145,16 +144,8 @@ class Measurement:
         with suppress(KvstoreError):
             await client.get(f"{self._prefix}warm-up", consistency="weak")
 
-    async def _choices(self, user: _User) -> list[Choice]:
-        """Return the choices to measure. A bounded read at each node shows whether all members have this release."""
+    def _choices(self) -> list[Choice]:
         n, bound_s = self._members.n, self._settings.bound_s
-        for client in user.clients.values():
-            try:
-                await client.get(f"{self._prefix}warm-up", max_staleness=bound_s)
-            except KvstoreError as error:
-                if isinstance(error, Unsupported) or error.code == NOT_YET_SUPPORTED:
-                    self.samples.upgrade_refusal = error.detail
-                    return choices_for(n)
         return [*choices_for(n), *session_and_bounded_choices(n, bound_s)]
 
     async def _replication_ms(self, user: _User) -> float | None:

@@ -91,7 +91,6 @@ def summarize(samples: Samples, members: Members, settings: Settings) -> Result:
         same_node_reads=samples.same_node_reads,
         choices=choices,
         warnings=[
-            *_upgrade_warnings(samples),
             *_node_warnings(samples, members),
             *_exception_warnings(choices),
             *_bottleneck_warnings(samples),
@@ -143,14 +142,6 @@ def _judge(choices: Sequence[ChoiceResult], is_complete: bool) -> tuple[Verdict,
 def _fails_often(choice: ChoiceResult) -> bool:
     errors = sum(choice.errors.values())
     return errors > ERROR_SHARE_MAX * (errors + choice.writes.count + choice.reads.count)
-
-
-def _upgrade_warnings(samples: Samples) -> Iterator[str]:
-    if samples.upgrade_refusal:
-        yield (
-            "The rows for sessions and bounded staleness were skipped, because the cluster is not fully upgraded. "
-            f'Until it is, a policy cannot set the consistency either. A node said: "{samples.upgrade_refusal}"'
-        )
 
 
 def _node_warnings(samples: Samples, members: Members) -> Iterator[str]:

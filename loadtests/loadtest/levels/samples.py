@@ -37,8 +37,6 @@ class ChoiceSamples:
 class Samples:
     choices: defaultdict[Choice, ChoiceSamples] = field(default_factory=lambda: defaultdict(ChoiceSamples))
     """The samples of each choice, in the order of the table."""
-    upgrade_refusal: str | None = None
-    """The error with which a node refused a feature of this release, because a member runs the previous one."""
     delays_ms: tuple[int, ...] = ()
     replication_ms: float | None = None
     same_node_reads: int = 0

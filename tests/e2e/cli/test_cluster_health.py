@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 import kvstore
-from tests.e2e.cluster.mixed_cluster import PREVIOUS_RELEASE, MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
@@ -116,19 +115,6 @@ def test_check_fails_with_a_reason_if_tokens_cannot_be_verified(
         )
         assert check(cluster, at="n1", token=token).code == 5
         assert check(cluster, at="n1").code == code_without_token
-
-
-@pytest.mark.extended
-def test_one_upgraded_node_judges_the_members_of_the_previous_release(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore") as cluster:
-        refused = check(cluster)
-        assert (refused.code, "Ask a node of 0.7.0" in refused.err) == (8, True)
-        cluster.switch_release("n3")
-        wait_until_may_stop(cluster, "n1")
-        assert cluster.terminate("n1") == 0
-        assert (check(cluster).code, check(cluster, "--without", "n2").code) == (0, 5)
-        cluster.wait_ready("n3")
-        assert "Under-replicated keys" in Cli(cluster.endpoints)("status").err
 
 
 @pytest.mark.extended

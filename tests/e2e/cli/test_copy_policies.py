@@ -224,10 +224,10 @@ def test_history_for_etcd_is_rejected_before_anything_is_copied(
     assert (contents(etcd.address), contents(files[0]).keys()) == ({}, {"key"})
 
 
-async def test_older_node_is_rejected_before_anything_is_copied(cli: Cli, files: tuple[str, str]) -> None:
+async def test_target_without_policies_is_rejected_before_the_copy(cli: Cli, files: tuple[str, str]) -> None:
     await asyncio.to_thread(write, files[0], Put("key", "1"))
     older = ScriptedNode(Respond(200, {"keys": []}), problem(404, "not-found", detail=UNKNOWN_PATH_DETAIL))
     async with serve_nodes(older) as urls:
         result = await asyncio.to_thread(cli, "copy", files[0], urls[0], "--policies")
-    assert (result.code, "TO has no policies, because it is older than 0.6.0" in result.err) == (2, True), result.err
+    assert (result.code, "TO has no policies, or a proxy blocks /v1/policies" in result.err) == (2, True), result.err
     assert len(older.requests) == 2

@@ -10,7 +10,6 @@ import pytest
 from yarl import URL
 
 import kvstore
-from tests.e2e.cluster.mixed_cluster import PREVIOUS_RELEASE, MixedCluster, unpack_release
 from tests.e2e.verify.faulty_node import FaultyNode
 from tests.support.cli_runner import Cli, wait_for_stderr
 from tests.support.cluster_harness import ClusterHarness
@@ -222,19 +221,6 @@ def test_workload_is_obeyed_and_the_recommended_command_runs(tmp_path):
     sizes = [size for method, _, size in proxy.requests if method == "PUT"]
     assert set(sizes) == {2048}
     assert 0.05 < len(sizes) / len(proxy.requests) < 0.4
-
-
-@pytest.mark.extended
-def test_sessions_and_bounds_are_skipped_while_a_member_runs_the_previous_release(tmp_path):
-    cluster = MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore")
-    cluster.old = {"n3"}
-    with cluster:
-        run = Cli(cluster.endpoints)(*levels(tmp_path))
-    assert run.code == 0, (run.out, run.err)
-    result, choices = saved(tmp_path)
-    assert len(choices) == 8
-    assert "were skipped" in result["warnings"][0]
-    assert "still run 0.6.0: n3" in result["warnings"][0]
 
 
 @pytest.mark.parametrize("option", ["--consistency=weak", "-r=1", "-w=1", "--workload=e"])

@@ -99,7 +99,7 @@ async def test_command_behind_a_path_finds_members_at_their_advertised_addresses
 
 @pytest.mark.extended
 async def test_command_tries_the_peer_host_of_a_member_whose_address_the_node_has_forgotten(tmp_path):
-    """As in production, n2 has the HTTP port of n1 on another host. The overview is that of 0.6.0 after a restart."""
+    """As in production, n2 has the HTTP port of n1 on another host. The overview is that of a node on a new disk."""
     with ClusterHarness(tmp_path) as cluster, closing(Client(cluster.http_address("n1"))) as client:
         body = client.call("GET", "/v1/cluster").json()
         for member in body["members"][1:]:

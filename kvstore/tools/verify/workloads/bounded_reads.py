@@ -9,8 +9,7 @@ import asyncio
 from functools import cache, partial
 from typing import Any
 
-from kvstore.backends.cluster.encoding.unsupported import NOT_YET_SUPPORTED
-from kvstore.errors import KvstoreError, Unsupported
+from kvstore.errors import KvstoreError
 from kvstore.tools.verify.history import OperationKind
 from kvstore.tools.verify.workloads.keys import KEYS_AT_ONCE, RegisterWorkload, delete, put, read_fields, write_fields
 from kvstore.tools.verify.workloads.worker import WorkloadClient
@@ -35,18 +34,6 @@ class BoundedReadWorkload(RegisterWorkload):
     share = 0.5
     group_size = 3
     picks_node = True
-
-    async def set_up(self, worker: WorkloadClient) -> str | None:
-        """Skip the workload if a node refuses the bound, as it does while a member runs the previous release."""
-        for client in self._members.clients.values():
-            try:
-                await client.get(self._key("trial"), max_staleness=1)
-            except KvstoreError as error:  # Any other error may be temporary.
-                if isinstance(error, Unsupported) or error.code == NOT_YET_SUPPORTED:
-                    return f"not supported by the store ({error.detail.rstrip('.')})"
-            else:
-                break  # A node accepts a bound only if all members do.
-        return None
 
     async def step(self, worker: WorkloadClient) -> None:
         """Read through several nodes at once, and sometimes change a key meanwhile."""

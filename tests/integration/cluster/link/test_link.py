@@ -231,7 +231,7 @@ async def test_rejected_peer_can_still_read_and_send_heartbeats(pair: LinkedPair
 
     accept = Accept(b"key", Record(5, 5, False, b"value"), 0)
     pair.rejections["b"] = "its clock is off"
-    for request in (accept, READ, Forward(b"key", PutChange(b"value", ""), 2, 1000), Heartbeat(1, 1)):
+    for request in (accept, READ, Forward(b"key", PutChange(b"value", ""), 2, 1000), Heartbeat(1, 1, protocol=22)):
         dialler.send(request, on_reply)
     await until(lambda: len(replies) == 2)
     assert replies == [Unhealthy("its clock is off")] * 2

@@ -1,4 +1,4 @@
-"""A secret file gives the same key as in release 0.6.0. Otherwise the nodes would reject each other in an upgrade."""
+"""A secret file gives the same key in every release. Otherwise the nodes would reject each other in an upgrade."""
 
 from __future__ import annotations
 

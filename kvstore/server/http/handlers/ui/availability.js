@@ -8,9 +8,7 @@ export const isReachable = ({ state }) => state !== "down" && state !== "suspect
 
 /** Return the `tone` and the `text` of the judgement, and the `missing` members with their reasons. */
 export async function availability() {
-  const { health, node } = await fetchJudgement();
-  // Behind a proxy, a node of the previous release can answer during an upgrade.
-  if (!health) return { tone: "warn", text: p(`${node} runs an older release, which cannot tell.`), missing: {} };
+  const { health } = await fetchJudgement();
   const { serves_all_keys: isServing, summary, missing, doubtful } = health;
   const isDegraded = Object.keys({ ...missing, ...doubtful }).length > 0;
   const servingTone = isDegraded ? "warn" : "good";

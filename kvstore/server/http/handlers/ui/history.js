@@ -110,7 +110,6 @@ async function readEntries(key, before) {
 async function readRollback(key, entry) {
   const page = await get(`/v1/history/${encodeURIComponent(key)}`, { version: entry.version, timeout });
   if (!page.entries.length) throw new Error("Not found: the version has left the history. Nothing was written.");
-  if (!page.rollback) throw new Error("Not supported yet: the node runs an older release. Nothing was written.");
   if (page.rollback.refusal) throw new Error(page.rollback.refusal);
   return page.rollback;
 }

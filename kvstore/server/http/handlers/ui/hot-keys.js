@@ -5,12 +5,7 @@ import { keyName, link, note, p, table } from "./dom.js";
 import { number } from "./format.js";
 
 export async function hotKeys() {
-  const report = await get("/v1/stats/keys").catch((problem) => {
-    // During an upgrade, a proxy may send this request to a node that lacks the route.
-    if (problem.status !== 404 && problem.fields?.code !== "not-yet-supported") throw problem;
-  });
-  if (!report) return note("Hot keys are shown once all members are upgraded.");
-  const { window_s: seconds, keys, prefixes, missing } = report;
+  const { window_s: seconds, keys, prefixes, missing } = await get("/v1/stats/keys");
   return [
     note(`The last ${seconds} s, estimated from a sample. Only names that you may read are listed.`),
     missing.length > 0 && note(`No report from ${missing.join(", ")}, so the rates may be too low.`),
