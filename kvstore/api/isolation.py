@@ -18,7 +18,7 @@ STORE_VARIABLES = ("KVSTORE_ENDPOINTS", "KVSTORE_FILE")
 VARIABLE = "PYTEST_KVSTORE_ENDPOINTS"
 """The variable that passes the temporary store to subprocesses. It survives a test that unsets KVSTORE_* variables."""
 STATE_FILE_VARIABLE = "PYTEST_KVSTORE_STATE_FILE"
-"""The path of a file from which the workers of `multiprocessing`, which can outlive a test, learn the current store.
+"""The path of a file from which workers that outlive a test, and their children, learn the current store.
 
 Its fields are separated by NUL: the process id of pytest, the temporary address, which is empty outside isolation, and
 each value that the user's own STORE_VARIABLES have had.
@@ -74,9 +74,31 @@ def _state_of_test_run() -> tuple[str, list[str]]:
 
     A worker that is isolated already and belongs to no pool, such as a server for several tests, keeps its store.
     """
-    if is_started_by_multiprocessing() and (path := os.environ.get(STATE_FILE_VARIABLE)):
+    if not is_started_by_multiprocessing():
+        return "", []
+    pid, current, user_values = _read_state_file()
+    follows = _own_temporary_store() is None or (pid == parent_pid() and is_pool_worker())
+    return current if follows else "", user_values
+
+
+def _read_state_file() -> tuple[int, str, list[str]]:
+    if path := os.environ.get(STATE_FILE_VARIABLE):
         with suppress(FileNotFoundError):  # The test run has ended.
             pid, current, *user_values = os.fsdecode(Path(path).read_bytes()).split("\0")
-            follows = int(pid) == parent_pid() and (is_pool_worker() or _own_temporary_store() is None)
-            return current if follows else "", user_values
-    return "", []
+            return int(pid), current, user_values
+    return 0, "", []
+
+
+def _join_running_test() -> None:
+    """Isolate a program that starts during an isolated test, but has the environment of an earlier test's worker."""
+    if is_started_by_multiprocessing() or _own_temporary_store():
+        return
+    _, current, user_values = _read_state_file()
+    if current:
+        os.environ[VARIABLE] = current
+        for name in STORE_VARIABLES:
+            if os.environ.get(name) in user_values:
+                del os.environ[name]
+
+
+_join_running_test()

@@ -99,6 +99,8 @@ class _PrefixDelete:
     async def _settle(self, error: OutcomeUnknown) -> bool:
         """Choose between repeating the request and sending a new one. Return False if neither is safe."""
         self._doubt = error
+        if error.fields.get("forgotten"):
+            return False  # The request may have finished long ago, so a new one would delete what was written since.
         if await self._request.has_ended(error):
             self._is_exact = False
             if deleted := error.fields.get("deleted"):

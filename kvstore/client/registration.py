@@ -21,7 +21,7 @@ from kvstore.errors import BadRequest, KvstoreError
 from kvstore.process.forks import this_process
 from kvstore.process.pickling import not_picklable, recreated
 from kvstore.process.redaction import redact_key, redact_message
-from kvstore.process.start_methods import is_pool_process, is_repeating_imports
+from kvstore.process.start_methods import is_repeating_imports, is_server_worker
 from kvstore.process.unpatched import monotonic
 from kvstore.scheduling import timers
 from kvstore.scheduling.cleanups import Attempt
@@ -111,7 +111,7 @@ class AsyncRegistration:
         self._task = None
         self._key = RegisteredKey(self._put)
         if is_repeating_imports():
-            self._task = start_background_task(self._register_outside_pools(), "renew a registration")
+            self._task = start_background_task(self._register_in_server(), "renew a registration")
             return
         # A cancelled request may still be applied, so the write must end before the key can be deleted reliably.
         first_write = self._first_write = start_background_task(self._write_first(self._key), "register a key")
@@ -206,9 +206,9 @@ class AsyncRegistration:
         await key.create(store)
         return store
 
-    async def _register_outside_pools(self) -> None:
-        """Leave the key to the parent, unless this process turns out to run a program of its own."""
-        if not await is_pool_process(timers.sleep):
+    async def _register_in_server(self) -> None:
+        """Leave the key to the parent, unless this process turns out to be a worker of a web server."""
+        if await is_server_worker(timers.sleep):
             store = await self._open_store()
             with suppress(KvstoreError):  # The renewals try again, and log the error.
                 await self._key.create(store)

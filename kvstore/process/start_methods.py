@@ -15,6 +15,8 @@ from types import FrameType
 START_POLL_S = 0.02
 """How often a new worker checks whether its imports have ended. Python has no hook for that moment."""
 _POOL_MODULES = frozenset({"multiprocessing.pool", "multiprocessing.managers", "concurrent.futures.process"})
+_SERVER_PACKAGES = frozenset({"granian", "hypercorn", "sanic", "uvicorn", "watchfiles"})
+"""These start the application itself in workers of `multiprocessing`, as the master of gunicorn does with a fork."""
 _HAS_FORK_SERVER_ARGUMENTS = any("from multiprocessing.forkserver import main" in word for word in sys.orig_argv)
 _HAS_SPAWN_ARGUMENTS = "--multiprocessing-fork" in sys.orig_argv
 
@@ -26,8 +28,7 @@ def parent_pid() -> int | None:
 
 
 def is_pool_worker() -> bool:
-    target = getattr(sys.modules["multiprocessing"].current_process(), "_target", None) if parent_pid() else None
-    return getattr(target, "__module__", None) in _POOL_MODULES
+    return _target_module() in _POOL_MODULES
 
 
 def is_started_by_multiprocessing() -> bool:
@@ -45,16 +46,18 @@ def is_repeating_imports() -> bool:
     return _is_starting() or (is_pool_worker() and any(map(_is_importing_task, stacks().values())))
 
 
-async def is_pool_process(sleep: Callable[[float], Awaitable[object]]) -> bool:
-    """Return True in the fork server and in a worker of a pool. A worker that is starting first waits for its target.
-
-    Any other worker runs a program of its own, such as a web server, and needs its own background work.
-    """
+async def is_server_worker(sleep: Callable[[float], Awaitable[object]]) -> bool:
+    """Return True in a worker that runs the application, and needs its own background work. Wait for its target."""
     if is_fork_server():
-        return True
+        return False
     while _is_starting():
         await sleep(START_POLL_S)
-    return is_pool_worker()
+    return _target_module().partition(".")[0] in _SERVER_PACKAGES
+
+
+def _target_module() -> str:
+    target = getattr(sys.modules["multiprocessing"].current_process(), "_target", None) if parent_pid() else None
+    return getattr(target, "__module__", None) or ""
 
 
 def _is_starting() -> bool:

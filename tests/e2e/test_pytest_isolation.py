@@ -157,7 +157,7 @@ def test_neither():
     visit("real")
 """
 WORKERS = """
-import multiprocessing, os
+import multiprocessing, os, subprocess, sys
 from concurrent.futures import ProcessPoolExecutor
 from django.conf import settings
 from django.core.cache import cache
@@ -179,6 +179,11 @@ def in_new_pool(function, place):
     with context.Pool(1) as pool:
         pool.apply(function, [place])
 
+def in_children(place):
+    (process := context.Process(target=visit, args=[place])).start()
+    process.join()
+    subprocess.run([sys.executable, "-m", "kvstore", "put", "command", "1"], check=True, capture_output=True)
+
 def test_first():
     early.submit(visit, "real-first").result()
 
@@ -193,6 +198,10 @@ def test_workers_of_earlier_tests(kvstore_file):
     early.submit(visit_and_cache, "early").result()
     late.submit(visit_and_cache, "late").result()
     assert kvstore_file.client.count("") == 4
+
+def test_children_of_an_earlier_worker(kvstore_file):
+    early.submit(in_children, "child").result()
+    assert kvstore_file.client.count("") == 2
 
 def test_own_address(kvstore_file, monkeypatch, tmp_path):
     with TemporaryFileStore(tmp_path) as store:
@@ -341,7 +350,7 @@ def test_workers_use_the_store_of_the_running_test(tmp_path: Path, pytest_path: 
     visited, real_keys = run_project(tmp_path, pytest_path, files, "-m", "pytest")
 
     assert real_keys == {"real-first", "real-last", "real-again"}
-    assert visited - real_keys == {"pool", "executor", "process", "early", "late", "own"}
+    assert visited - real_keys == {"pool", "executor", "process", "early", "late", "child", "own"}
 
 
 @pytest.mark.parametrize("pytest_path", ["installed"], indirect=True)

@@ -91,11 +91,17 @@ def _list_changes(options: CliOptions, prefix: str, since: datetime | None, limi
     # The newest changes are all there if every gap ends before the oldest of them.
     oldest = changes[-1].time if len(changes) == limit else None
     gaps = [gap for gap in gaps if oldest is None or gap.until is None or gap.until > oldest]
+    if not gaps or (since is None and _is_inventory(prefix, gaps)):
+        return
     has_only_ended = all(gap.reason == "off" and gap.until is not None for gap in gaps)
-    if gaps and not (
-        since and has_only_ended and with_client(options, partial(_is_new, prefix, since, options.timeout))
-    ):
+    if not (since and has_only_ended and with_client(options, partial(_is_new, prefix, since, options.timeout))):
         raise CommandFailed("Incomplete history: changes may be missing from the list, for the reasons above.")
+
+
+def _is_inventory(prefix: str, gaps: list[HistoryGap]) -> bool:
+    """Return True for a list of all histories in a store that records only some keys, if no limit has trimmed one."""
+    others = {(gap.reason, gap.until is None) for gap in gaps if gap.reason != "erased"}
+    return not prefix and others == {("off", True)}
 
 
 async def _is_new(prefix: str, since: datetime, timeout_s: float | None, client: AsyncClient) -> bool:

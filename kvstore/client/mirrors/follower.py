@@ -147,7 +147,7 @@ class Follower:
         if (changes := self._changes) is not None and not is_uwsgi_master():  # Its workers inherit the calls.
             deliver = start_background_task(changes.deliver(), "kvstore mirror on_change")
         if self._is_repeated:
-            release = start_background_task(forks.release_calls_outside_pools(), "kvstore mirror release")
+            release = start_background_task(forks.release_calls_in_server(), "kvstore mirror release")
         poll_erasures = start_background_task(self._poll_erasures(), "kvstore mirror erasures")
         self._tasks = _Tasks(follow, save, deliver, release, poll_erasures)
         if self.state.is_closed:  # Another thread has closed the mirror before it could see the tasks.

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 from kvstore.client.mirrors import callbacks
-from kvstore.process.start_methods import is_pool_process, is_repeating_imports
+from kvstore.process.start_methods import is_repeating_imports, is_server_worker
 from kvstore.process.unpatched import NativeRLock, monotonic, unpatched
 from kvstore.scheduling import timers
 from kvstore.scheduling.threads import is_uwsgi_master
@@ -78,9 +78,9 @@ def hold_calls_of_repeated_import() -> bool:
     return True
 
 
-async def release_calls_outside_pools() -> None:
-    """Stop waiting for a use if this process turns out to run a program of its own, as a worker of uvicorn does."""
-    if not await is_pool_process(timers.sleep):
+async def release_calls_in_server() -> None:
+    """Stop waiting for a use if this process turns out to be a worker of a web server."""
+    if await is_server_worker(timers.sleep):
         note_use()
 
 

@@ -10,6 +10,7 @@ import queue
 import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import kvstore
@@ -101,7 +102,7 @@ def pools():
     assert not client.exists("registered")
 
 
-def serve(ready):
+def serve(ready, sockets):
     """Act as a worker of a web server that never uses the client."""
     while not registration.is_registered:
         time.sleep(0.01)
@@ -109,8 +110,29 @@ def serve(ready):
     expect_call("second")
 
 
+def plain_process():
+    process = context.Process(target=idle, args=[ready := context.Event(), done := context.Event()])
+    process.start()
+    assert ready.wait(WAIT_S)
+    change_and_wait("second")
+    change_and_wait("third")
+    done.set()
+    process.join()
+    assert Path("calls-second").read_text().split() == [str(os.getpid())]
+    assert client.get("registered").text == str(os.getpid())
+
+
+def idle(ready, done):
+    ready.set()
+    done.wait(WAIT_S)
+
+
 def server():
-    process = context.Process(target=serve, args=[ready := context.Event()])
+    import uvicorn  # noqa: PLC0415 - the other situations start sooner without it
+    from uvicorn._subprocess import subprocess_started  # noqa: PLC0415
+
+    ready = context.Event()
+    process = context.Process(target=subprocess_started, args=[uvicorn.Config(None), partial(serve, ready), [], None])
     process.start()
     assert ready.wait(WAIT_S)
     assert client.get("registered").text == str(process.pid)

@@ -40,10 +40,13 @@ def test_pools_repeat_neither_on_change_nor_a_registration(
     run(address, tmp_path, method, "pools", launcher)
 
 
+@pytest.mark.parametrize("method", ["spawn", extended("forkserver"), extended("fork")])
+def test_plain_process_repeats_neither_on_change_nor_a_registration(address: str, tmp_path: Path, method: str) -> None:
+    run(address, tmp_path, method, "plain_process", "module")
+
+
 @pytest.mark.parametrize("method", ["spawn", extended("forkserver")])
-def test_worker_that_runs_its_own_program_gets_its_own_background_work(
-    address: str, tmp_path: Path, method: str
-) -> None:
+def test_worker_of_a_web_server_gets_its_own_background_work(address: str, tmp_path: Path, method: str) -> None:
     run(address, tmp_path, method, "server", "module")
 
 

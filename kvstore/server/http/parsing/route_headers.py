@@ -70,8 +70,8 @@ _HEADERS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
     paths.COPY_MARKS: {"POST": (COPY,)},
     paths.COPY_SOURCES: {"PUT": (COPY,)},
     paths.LIVE: {"GET": (IDENTIFY, *_SESSION)},
-    **{path: {"GET": _SESSION} for path in (paths.COUNT, paths.HELD_LOCKS, paths.WHOAMI, "/readyz", "/readyz/weak")},
-    **{path: {"GET": _SESSION} for path in (paths.HISTORY, f"{paths.HISTORY}/", paths.CHANGES, paths.CLUSTER)},
+    **{path: {"GET": _SESSION} for path in (paths.COUNT, paths.HELD_LOCKS, paths.WHOAMI, paths.CLUSTER)},
+    **{path: {"GET": _SESSION} for path in ("/readyz", "/readyz/weak")},
 }
 """The checked headers that each route accepts, by path and method."""
 

@@ -64,7 +64,10 @@ class HistoryCommandRules(CommandClient):
         elif changes and not (since and any(self.model.may_be_dated_before(each, since) for each in changes)):
             result = self.command("history", *arguments, code=None)
             has_gaps = bool(gaps := json.loads(result.output).get("gaps", []))
-            if not (since and gaps and all(gap["reason"] == "off" and gap["until"] for gap in gaps)):
+            others = {(gap["reason"], not gap["until"]) for gap in gaps if gap["reason"] != "erased"}
+            if not (since or prefix) and others == {("off", True)}:
+                self.compare("the exit code of a list of all histories", 0, result.code)
+            elif not (since and gaps and all(gap["reason"] == "off" and gap["until"] for gap in gaps)):
                 self.compare("the exit code of `kvstore history --prefix`", int(has_gaps), result.code)
             shown = parse(result.output).changes
             times = [each.time for each in shown]

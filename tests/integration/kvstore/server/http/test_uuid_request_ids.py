@@ -74,7 +74,7 @@ async def test_put_writes_no_idempotency_record_and_other_keys_keep_theirs(node)
     for path, key, body in (
         ("/v1/incr/n", uuid7(ahead_ms=-3_600_000), None),
         (logged("/v1/incr/n"), version4, None),
-        (logged("/v1/txn"), uuid7(ahead_ms=3_600_000), transaction),
+        (logged("/v1/txn"), uuid7(), transaction),
     ):
         for replayed in (None, "true"):
             response = await node.request("POST", path, json=body, headers={"Idempotency-Key": key})
