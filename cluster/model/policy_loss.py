@@ -6,19 +6,22 @@ setting that it merely leaves out, nor the value of a shorter prefix that takes 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from zlib import crc32
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency_policies import replica_count
 from kvstore.cluster.model.policies import ENDED_PERIODS_MAX, NO_POLICY, Policy, PolicyChange, PolicyTable
 from kvstore.cluster.model.policy_settings import KEEP_VERSIONS_MAX, QUOTA_SETTINGS, SETTINGS, SettingValue
 
 ANY_LOSS = "any"
 """The value of `accept_loss` that accepts every loss."""
 _HISTORY_SETTINGS = ("keep_versions", "keep_for")
+_USUAL_N = (3, 5, 7)
+"""Counts are compared for each of these, because a policy outlasts a change of N."""
 _WEAKNESS: dict[SettingValue, int] = {0: 0, Level.STRONG: 0, Level.WEAK: 1, Level.EVENTUAL: 2}
 """Ranks the default levels. Without one, the node's default applies, which the removal of a level asks for."""
 
@@ -79,13 +82,22 @@ def _loss_between(before: PolicyTable, after: PolicyTable, prefix: bytes, change
         settings = [name for name in changed if name not in given and name not in harmless]
         is_turned_off_on_request = False
     else:
-        is_weaker = _WEAKNESS[new.consistency] > _WEAKNESS[old.consistency]
-        settings = ["consistency"] if is_weaker and "consistency" not in given else []
+        settings = [name for name in _weakened_by_inheritance(old, new) if name not in given]
         is_turned_off_on_request = not new.keep_versions
     is_history_named = not loses_history or is_turned_off_on_request or not given.isdisjoint(_HISTORY_SETTINGS)
     if not (loses_history or settings):
         return None
     return PolicyLoss(old, new, loses_history, tuple(settings), is_named=is_history_named and not settings)
+
+
+def _weakened_by_inheritance(old: Policy, new: Policy) -> Iterator[str]:
+    """Yield the consistency settings whose new value asks for less. One that merely ends has no new value."""
+    if _WEAKNESS[new.consistency] > _WEAKNESS[old.consistency]:
+        yield "consistency"
+    for name in ("r", "w", "writes_need"):
+        before, after = getattr(old, name), getattr(new, name)
+        if after and any(replica_count(after, n) < replica_count(before, n) for n in _USUAL_N):
+            yield name
 
 
 def given_settings(change: PolicyChange) -> set[str]:

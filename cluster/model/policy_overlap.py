@@ -21,8 +21,8 @@ class EndedOverlap(NamedTuple):
     policy: Policy
 
 
-def has_fixed_count(policy: Policy) -> bool:
-    """Return True if `r` or `w` is a number above 1. Any other overlap that ends held only because N was 1 or 2."""
+def _has_fixed_count(policy: Policy) -> bool:
+    """Return True if `r` or `w` is a number above 1. On a single node, all other settings overlap by chance."""
     return any(isinstance(count, int) and count > 1 for count in (policy.r, policy.w))
 
 
@@ -36,7 +36,7 @@ def ended_overlaps(table: PolicyTable, n_before: int, n_after: int) -> list[Ende
 
 def broken_overlaps(table: PolicyTable, n_before: int, n_after: int) -> list[EndedOverlap]:
     """Return the ended overlaps for which a change of N, a restore or a copy is refused."""
-    return [each for each in ended_overlaps(table, n_before, n_after) if has_fixed_count(each.policy)]
+    return [each for each in ended_overlaps(table, n_before, n_after) if n_before > 1 or _has_fixed_count(each.policy)]
 
 
 def describe_overlaps(ended: list[EndedOverlap], n_before: int, n_after: int) -> str:

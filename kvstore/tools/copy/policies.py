@@ -20,7 +20,6 @@ from kvstore.cluster.model.policy_overlap import (
     OVERLAP_ADVICE,
     broken_overlaps,
     describe_overlaps,
-    has_fixed_count,
 )
 from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.errors import ConditionFailed
@@ -165,7 +164,7 @@ class PolicyCopier:
             return f"The policies of FROM would replace those of TO. {describe_losses(losses)}"
         after = _after(table, changes)
         changed = [change.prefix.encode() for change in changes if change.wanted]
-        if not any(has_fixed_count(after.policy_of(prefix)) for prefix in changed):
+        if not any(policy.r or policy.w for policy in map(after.policy_of, changed)):
             return None
         if not (n := await self._target.replica_count()):  # Such a store is always strong.
             return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 import kvstore
+from kvstore.api.idempotency import generated_keys
 from kvstore.backends.cluster.store import HttpStore
 from tests.support.scripted_node import UNAVAILABLE, Disconnect, Respond, ScriptedNode, problem, serve_nodes
 
@@ -42,6 +43,15 @@ async def test_delete_without_progress_gives_up_and_says_how_far_it_got(failure:
         with pytest.raises(kvstore.OutcomeUnknown, match="10 keys were deleted") as caught:
             await client.delete_prefix("p/")
     assert (caught.value.idempotency_key, len(node.requests) > 2) == (None, failure is UNAVAILABLE)
+
+
+async def test_repeated_delete_whose_key_is_too_old_sends_no_new_request() -> None:
+    node = ScriptedNode(problem(504, "outcome-unknown", "unknown", request_id="1", forgotten=True))
+    key = generated_keys.dated_key(1)
+    async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=0.3) as client:
+        with pytest.raises(kvstore.OutcomeUnknown, match="too old"):
+            await client.delete_prefix("p/", idempotency_key=key)
+    assert {request.headers["Idempotency-Key"] for request in node.requests} == {key}
 
 
 async def test_first_request_that_was_not_applied_is_not_repeated() -> None:
