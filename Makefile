@@ -55,18 +55,14 @@ docs: $(VENV)/.documents
 
 # Four test processes suit two cores, because many tests wait for real nodes or the disk and use little CPU.
 # The tests that depend on timing then run one at a time.
-# The argument is a further condition on the marks.
-define run_tests
-@$(BIN)/python -m pytest -n 4 --dist worksteal -m "not alone $(1)" tests
-@$(BIN)/python -m pytest -m "alone $(1)" $$(grep -rlF --include='test_*.py' mark.alone tests)
-endef
-
 test: $(VENV)/.develops
-	$(call run_tests,and not extended)
+	@$(BIN)/python -m pytest -n 4 --dist worksteal -m "not alone and not extended" tests
+	@$(BIN)/python -m pytest -m "alone and not extended" $$(grep -rlF --include='test_*.py' mark.alone tests)
 
+# After an interruption, this continues if the code is unchanged. ONLY and MINUTES work as for the campaign.
 test-all: export TMPDIR ?= /tmp
 test-all: $(VENV)/.develops $(VENV)/.documents rclone
-	$(call run_tests)
+	@exec $(BIN)/python -m tests.campaign.all_tests $(MINUTES:%=--minutes %) $(ONLY:%=--only '%')
 
 lint: lint-python lint-javascript lint-go
 

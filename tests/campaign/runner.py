@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import signal
 import sys
 import time
@@ -88,7 +89,7 @@ async def _run_step(step: Step, results: Results) -> None:
     with path.open("w") as log:
         print(f"$ python -m {step.command}", file=log, flush=True)
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", *step.command.split()),
+            *(sys.executable, "-m", *shlex.split(step.command)),
             cwd=results.checkout,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=log,
@@ -126,7 +127,7 @@ def _report(steps: Sequence[Step], results: Results) -> ExitCode:
         if verdict in (Verdict.VIOLATED, Verdict.FAILED):
             print(f"{verdict.upper()}: {results.log(step.name, verdict)}")
     if None in verdicts.values():
-        print("The campaign is incomplete. Run the same command again, without ONLY, to continue it.")
+        print("Some steps are incomplete. Run the same command again, without ONLY, to continue it.")
     if passed.total() == len(steps):
         print(f"All steps passed on revision {results.revision}.")
         return ExitCode.DONE
