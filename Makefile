@@ -1,7 +1,6 @@
 # `make run` starts three local nodes, and `make help` lists the other common targets.
 # The only requirement is Python 3.14 or newer with pip, as python3 or python3.14. A virtual environment is created on
-# first use, with a faster build of the same Python version if deploy/choose_python.py finds one. Set PYTHON=... to
-# choose the interpreter.
+# first use. Set PYTHON=... to choose the interpreter.
 
 PYTHON ?=
 export PYTHON
@@ -296,7 +295,7 @@ supported-venv:
 $(VENV)/.made: | supported-venv
 	@python="$${PYTHON:-$$(python3.14 $(IS_SUPPORTED) && echo python3.14 || echo python3)}"; "$$python" $(IS_SUPPORTED) \
 	  || { echo "kvstore needs Python 3.14 or newer: make PYTHON=/path/to/python3.14" >&2; exit 1; }; \
-	  python="$${PYTHON:-$$("$$python" deploy/choose_python.py)}" && echo "creating $(VENV) with $$python" \
+	  echo "creating $(VENV) with $$python" \
 	  && { "$$python" -m venv $(VENV) 2>/dev/null \
 	    || { "$$python" -m venv --clear --without-pip $(VENV) \
 	      && { "$$python" -m pip --python $(BIN)/python install --quiet pip \

@@ -15,18 +15,18 @@ import tempfile
 import time
 from collections import Counter
 from contextlib import suppress
-from itertools import zip_longest
+from itertools import batched, zip_longest
 from pathlib import Path
 from subprocess import PIPE
 
 import click
 
-from kvstore import AsyncClient, KvstoreError, connect
+from kvstore import AsyncClient, KvstoreError, Put, connect
 from kvstore.loadtest.fresh_cluster import fresh_cluster
 from kvstore.tools.local.node_process import die_with_parent_hook
-from loadtests.backups import fill
 from tests.support.etcd import EtcdCluster
 
+BATCH = 1_000
 WRITERS = 8
 FOLLOW_S = 3.0
 BEGAN_S = time.monotonic()
@@ -35,6 +35,13 @@ BEGAN_S = time.monotonic()
 def log(message: str) -> None:
     """Print a message with the number of seconds since the program started."""
     print(f"{time.monotonic() - BEGAN_S:7.1f} s  {message}", flush=True)
+
+
+def fill(urls: list[str], keys: int) -> None:
+    """Write `keys` keys under the prefix `kept/`, each with a random value of 255 bytes."""
+    with connect(urls, timeout=60) as client:
+        for numbers in batched(range(keys), BATCH):
+            client.batch([Put(f"kept/{number:08}", random.randbytes(255)) for number in numbers])
 
 
 class WritingApplication:

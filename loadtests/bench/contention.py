@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import random
+from collections.abc import Awaitable, Callable, Sequence
 
 import click
 
@@ -10,11 +11,23 @@ import kvstore
 from kvstore.loadtest.fresh_cluster import fresh_cluster
 from loadtests.bench.client import VALUE, call_rate
 from loadtests.bench.tables import start_markdown
-from loadtests.edits import Call, transfer
 
 CALLERS = (1, 16, 64)
 HISTORY_PREFIX = "history/"
 KEEP_VERSIONS = 20
+Call = Callable[[kvstore.AsyncClient], Awaitable[object]]
+
+
+def transfer(accounts: int) -> Call:
+    """Return a call that moves one unit between two random accounts in a transaction."""
+
+    def call(client: kvstore.AsyncClient) -> Awaitable[object]:
+        payer, payee = random.sample(range(accounts), 2)
+        return client.txn([kvstore.Incr(f"account/{payer}", -1), kvstore.Incr(f"account/{payee}", 1)])
+
+    return call
+
+
 CALLS: dict[str, Call] = {
     "put of one key with history": lambda client: client.put(f"{HISTORY_PREFIX}key", VALUE),
     "transfer between 2 accounts": transfer(2),

@@ -15,7 +15,7 @@ from kvstore.storage.sqlite.rows import SqlRow, decode_text
 from kvstore.storage.sqlite.schema import PragmaSetting
 
 SQLITE_MIN = (3, 34)
-"""The oldest supported SQLite, which is that of RHEL 9. deploy/choose_python.py repeats it."""
+"""The oldest supported SQLite, which is that of RHEL 9."""
 
 
 def require_supported_sqlite() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import runpy
 import sqlite3
 
 import pytest
@@ -33,6 +32,5 @@ def test_local_file_refuses_an_older_sqlite_and_is_not_created(old_sqlite, tmp_p
     assert not (tmp_path / "app.db").exists()
 
 
-def test_installer_and_install_guide_have_the_same_oldest_version():
-    assert runpy.run_path(str(ROOT / "deploy/choose_python.py"))["SQLITE_MIN"] == SQLITE_MIN
+def test_install_guide_has_the_oldest_version():
     assert "SQLite {}.{} or newer".format(*SQLITE_MIN) in (ROOT / "docs/getting-started/start.md").read_text()
