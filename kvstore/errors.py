@@ -35,14 +35,13 @@ KvstoreError
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 if TYPE_CHECKING:
     from kvstore.values import Receipt
 
 Outcome = Literal["not-applied", "unknown", "none"]
 """What happened to the write of a failed request. A failed read has the outcome "none"."""
-T = TypeVar("T")
 
 
 class KvstoreError(Exception):
@@ -93,7 +92,7 @@ class KvstoreError(Exception):
         self.fields: Mapping[str, Any] = fields
         """Further data about the error, such as `version` or `holder`, from the JSON body of the error response."""
 
-    def _typed_field(self, name: str, kind: type[T]) -> T | None:
+    def _typed_field[T](self, name: str, kind: type[T]) -> T | None:
         """Return an entry of `fields`, or None if the entry is missing or has another type."""
         value = self.fields.get(name)
         return value if isinstance(value, kind) else None

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kvstore.storage.engine import CommitFailed, RetryableWriteError, StorageBatch, StorageEngine, StorageError
 from kvstore.storage.record import Hint, Record, ReplicaState
@@ -29,7 +29,6 @@ QUIET_ROWS_MAX = 3
 """If recent transactions had at most this many rows, few clients are writing, so the next one starts without waiting.
 """
 _EMPTY_BATCH = StorageBatch()
-Result = TypeVar("Result")
 
 
 class CommitObserver(Protocol):
@@ -219,7 +218,7 @@ class GroupCommit:
         finally:
             self._waiting.discard(durable)
 
-    async def run_exclusive(self, work: Callable[[], Awaitable[Result]]) -> Result:
+    async def run_exclusive[Result](self, work: Callable[[], Awaitable[Result]]) -> Result:
         """Run `work` between two transactions, for engine calls that must not overlap a write.
 
         The result or error of `work` is passed on. CommitFailed also stops the commit loop, like any failed commit.

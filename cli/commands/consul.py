@@ -20,7 +20,7 @@ from kvstore.api.parsers.text_files import read_token, redact_path
 from kvstore.cli.common.connect import create_tool_client
 from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, Decorated, ParsedType, connection_options, file_option, option
+from kvstore.cli.common.options import DURATION, ParsedType, connection_options, file_option, option
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.terminal.output import note
 from kvstore.process.platforms import IS_POSIX
@@ -49,7 +49,9 @@ def _read_caller_token(file: str) -> str:
         raise ValueError(f"cannot read the file {redact_path(file)}: {error.strerror}") from None
 
 
-def _gateway_option(flag: str, *names: str, **settings: Any) -> Callable[[Decorated], Decorated]:
+def _gateway_option[Decorated: Callable[..., Any]](
+    flag: str, *names: str, **settings: Any
+) -> Callable[[Decorated], Decorated]:
     """Return an option whose variable starts with KVSTORE_CONSUL_, so that it does not affect a node on this host."""
     return option(flag, *names, variable_prefix="KVSTORE_CONSUL_", show_envvar=True, **settings)
 

@@ -11,7 +11,7 @@ import os
 import re
 from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -26,7 +26,6 @@ OUTPUT_HELP = "Output format. [default: table in a terminal, otherwise json]"
 ENDPOINTS_HELP = "Comma-separated addresses of nodes, or etcd://HOST,HOST for etcd, or file:PATH for an embedded store."
 CONSISTENCY = click.Choice(("strong", "weak", "eventual"))
 
-Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 _ARGUMENT_MARKER = "\0"
 """A prefix that hides an argument's leading dash from click's parser. No real command-line argument contains a NUL."""
@@ -108,7 +107,9 @@ class _EnvOption(click.Option):
         return strip_quotes(text) or None
 
 
-def option(*flags: str, variable_prefix: str = "KVSTORE_", **settings: Any) -> Callable[[Decorated], Decorated]:
+def option[Decorated: Callable[..., Any]](
+    *flags: str, variable_prefix: str = "KVSTORE_", **settings: Any
+) -> Callable[[Decorated], Decorated]:
     """Return a click option that can also be set by the environment variable named after its longest flag."""
     longest = max((flag.split("/")[0] for flag in flags if flag.startswith("-")), key=len)
     settings.setdefault("show_default", bool(settings.get("default")))
@@ -137,7 +138,7 @@ def _store_in_options(context: click.Context, parameter: click.Parameter, value:
         setattr(context.ensure_object(CliOptions), str(parameter.name), value)
 
 
-def output_option(help_text: str) -> Callable[[Decorated], Decorated]:
+def output_option[Decorated: Callable[..., Any]](help_text: str) -> Callable[[Decorated], Decorated]:
     """Return the `-o` option that may follow the command name.
 
     This option overrides both KVSTORE_OUTPUT and an `-o` option before the command name.
@@ -252,7 +253,7 @@ def _refuse_token(_: click.Context, __: click.Parameter, value: str | None) -> N
         raise click.UsageError(f"There is no --token option, {TOKEN_EXPOSURE}; {TOKEN_ADVICE}")
 
 
-def _credential_option(flag: str, help_text: str) -> Callable[[Decorated], Decorated]:
+def _credential_option[Decorated: Callable[..., Any]](flag: str, help_text: str) -> Callable[[Decorated], Decorated]:
     name = flag.removeprefix("--").replace("-", "_")
 
     def store(context: click.Context, _: click.Parameter, value: str | None) -> None:
@@ -282,7 +283,7 @@ store_options = combine_options(file_option, common_options)
 """The options of commands that work on a cluster, an engine or an embedded store."""
 
 
-def stored_option(*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
+def stored_option[Decorated: Callable[..., Any]](*flags: str, **settings: Any) -> Callable[[Decorated], Decorated]:
     """Return an option whose value goes into CliOptions instead of a parameter of the command function."""
     return option(*flags, expose_value=False, callback=_store_in_options, **settings)
 

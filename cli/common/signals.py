@@ -17,9 +17,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:  # cli/main.py imports this module first, so it avoids slow imports such as `typing`.
     import asyncio
     from types import FrameType
-    from typing import Any, TypeVar
+    from typing import Any
 
-    Result = TypeVar("Result")
 
 _SIGNALS = [getattr(signal, name) for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGBREAK") if hasattr(signal, name)]
 """The signals that stop a command. Windows has SIGBREAK (Ctrl-Break) and no SIGHUP."""

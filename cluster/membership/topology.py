@@ -13,7 +13,7 @@ from enum import StrEnum
 from functools import cached_property
 from hashlib import sha256
 from itertools import chain
-from typing import Protocol, TypeVar
+from typing import Protocol
 from zlib import crc32
 
 import msgspec
@@ -64,9 +64,6 @@ The ids are sorted, because the order of preference does not matter for voting.
 class _HasKey(Protocol):
     @property
     def key(self) -> bytes: ...
-
-
-Keyed = TypeVar("Keyed", bound=_HasKey)
 
 
 class ChangePhase(StrEnum):
@@ -353,7 +350,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         """
         return self.change is not None and self.change.phase in (ChangePhase.SWITCHED, ChangePhase.RETURNING)
 
-    def group_by_quorum(self, items: list[Keyed]) -> dict[ReplicaQuorum, list[Keyed]]:
+    def group_by_quorum[Keyed: _HasKey](self, items: list[Keyed]) -> dict[ReplicaQuorum, list[Keyed]]:
         """Group items by the replicas of their keys, and keep their order within each group."""
         quorums = self._quorums
         if items and self._has_one_quorum:

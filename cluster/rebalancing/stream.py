@@ -21,7 +21,6 @@ import asyncio
 from collections.abc import Collection, Iterable
 from contextlib import nullcontext
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 
@@ -77,7 +76,6 @@ REPLY_TIMEOUT_S = 5.0
 """The timeout for each request to a replica, and for each consensus round, while a partition is being copied."""
 RETRY_S = 0.25
 """The delay before blocked partition transfers are tried again."""
-Reply = TypeVar("Reply")
 
 
 class StreamCheckpoint(msgspec.Struct):
@@ -266,7 +264,7 @@ class PartitionStream:
             raise self._blocked_by(self._topology.replicas_of(key), reason)
         return outcome
 
-    async def _require_replies(
+    async def _require_replies[Reply](
         self, node_ids: Iterable[int], request: PeerRequest, reply_type: type[Reply]
     ) -> dict[int, Reply]:
         """Send a request to all given nodes, and return their replies. Raises _StreamBlocked unless all succeed."""

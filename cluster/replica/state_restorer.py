@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from typing import TypeVar
 
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.replica.barriers import Barriers
@@ -17,8 +16,6 @@ from kvstore.cluster.replica.loading import RecordLoader
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.storage.engine import CorruptState, StorageEngine, StorageError
 from kvstore.storage.record import EMPTY_STATE, Record
-
-Rows = TypeVar("Rows")
 
 
 class StateRestorer:
@@ -79,7 +76,7 @@ class StateRestorer:
         self.repaired_count += 1
         self.leaves.correct_later(self._trees.leaf_of(key))
 
-    async def read_between_repairs(self, read: Callable[[], Awaitable[Rows]]) -> Rows:
+    async def read_between_repairs[Rows](self, read: Callable[[], Awaitable[Rows]]) -> Rows:
         """Repeat a read of a key range until no key was repaired during it. Such a key could be missing."""
         while True:
             repaired_before = self.repaired_count

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TypeVar
 
 from kvstore.cluster.coordination.reading.replica_inspector import merged_keys
 from kvstore.cluster.link.transport import broadcast
@@ -29,8 +28,6 @@ PAGE_KEYS = 4_000
 """The size of a page of records, which takes about as long."""
 TIMEOUT_S = 20.0
 """A scan that times out on busy members only starts again. The event feed notices sooner if they are unreachable."""
-
-Reply = TypeVar("Reply")
 
 
 @dataclass
@@ -77,7 +74,7 @@ class PrefixScan:
             self.on_unsettled(key, entries)
         return last
 
-    async def _ask(self, request: Scan | ReadRange, reply_type: type[Reply]) -> dict[int, Reply]:
+    async def _ask[Reply](self, request: Scan | ReadRange, reply_type: type[Reply]) -> dict[int, Reply]:
         def replies_among(results: dict[int, PeerResult]) -> dict[int, Reply]:
             return {
                 node_id: reply for node_id in self.node_ids if isinstance(reply := results.get(node_id), reply_type)

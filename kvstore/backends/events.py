@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import msgspec
 
 from kvstore.backends.differences import Compare
 from kvstore.errors import KvstoreError
-from kvstore.values import ANY_JSON, Decoded, decode_json
+from kvstore.values import ANY_JSON, decode_json
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -42,7 +42,7 @@ class Event(msgspec.Struct, frozen=True):
         """
         return None if self.value is None else self.value.decode()
 
-    def json(self, type: type[Decoded] = ANY_JSON) -> Decoded:
+    def json[Decoded = Any](self, type: type[Decoded] = ANY_JSON) -> Decoded:
         """Decode the value as JSON.
 
         Args:

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Literal, Self, TypeVar, Unpack, overload
+from typing import Any, Literal, Self, Unpack, overload
 
 from kvstore.api.rules import validation
 from kvstore.backends.arguments import (
@@ -55,8 +55,6 @@ from kvstore.process.unpatched import monotonic
 from kvstore.scheduling import waits
 from kvstore.scheduling.tasks import wait_until_ended
 from kvstore.values import Consistency, Data, Decision, Duration, LockInfo, LockInfos, Put
-
-HolderType = TypeVar("HolderType", bound=AsyncLeaseHolder)
 
 
 class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
@@ -527,7 +525,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         self._watches[observer] = None
         return observer
 
-    def _new_lease_holder(
+    def _new_lease_holder[HolderType: AsyncLeaseHolder](
         self, kind: type[HolderType], name: str, owner: str | None, ttl: Duration, wait: Duration | None, permits: int
     ) -> HolderType:
         holder = kind(

@@ -13,19 +13,18 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from kvstore.process.forks import abandon, this_process
 from kvstore.scheduling.cleanups import Cleanups
 from kvstore.scheduling.shutdown import ShutdownGuard
 from kvstore.scheduling.tasks import running_loop
 
-Result = TypeVar("Result")
-Work = Callable[[], Coroutine[Any, Any, Result]]
+type Work[Result] = Callable[[], Coroutine[Any, Any, Result]]
 
 
 class RunOnLoop(Protocol):
-    def __call__(self, work: Work[Result], close_soon: Callable[[], None] | None = None) -> Result:
+    def __call__[Result](self, work: Work[Result], close_soon: Callable[[], None] | None = None) -> Result:
         """Run a coroutine on the background loop of a synchronous client, and return its result.
 
         A coroutine that closes an object comes with `close_soon`, which is called instead if the caller cannot wait.

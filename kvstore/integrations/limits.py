@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from functools import wraps
-from typing import Any, Concatenate, TypeVar, cast, get_args
+from typing import Any, Concatenate, cast, get_args
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -43,7 +43,6 @@ except ModuleNotFoundError as missing:
         name=missing.name,
     ) from missing
 
-Window = TypeVar("Window", bound=msgspec.Struct)
 
 SCHEMES = (
     "kvstore",
@@ -221,7 +220,9 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
             raise ValueError(f"Invalid cost {cost}: the cost of a hit cannot be negative. Nothing was counted.")
         return self._update(key, kind, expiry, lambda window, now: window.acquire(now, limit, expiry, cost))
 
-    def _update(self, key: str, kind: type[Window], expiry: int, change: Callable[[Window, float], bool]) -> bool:
+    def _update[Window: msgspec.Struct](
+        self, key: str, kind: type[Window], expiry: int, change: Callable[[Window, float], bool]
+    ) -> bool:
         """Change a window atomically, and return the result of `change`.
 
         `change` receives the window and the current time, and returns whether the window must be stored. One thread
@@ -247,7 +248,7 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
                         waiter.set_result(outcome)
         return result.result()
 
-    def _apply(
+    def _apply[Window: msgspec.Struct](
         self, key: str, kind: type[Window], expiry: int, changes: list[Callable[[Window, float], bool]]
     ) -> list[bool]:
         """Apply changes to a window in one compare-and-set, and return their results."""

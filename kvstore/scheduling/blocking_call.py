@@ -17,13 +17,11 @@ import types
 from collections.abc import Collection, Coroutine, Generator, Mapping
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.errors import KvstoreError, OutcomeUnknown
 from kvstore.process.forks import Process, this_process
 from kvstore.process.unpatched import is_patched, monotonic
-
-T = TypeVar("T")
 
 READABLE: int = getattr(select, "POLLIN", 1)
 WRITABLE: int = getattr(select, "POLLOUT", 4)
@@ -225,7 +223,7 @@ class BlockingRunner:
         self.process: Process | None = None
         """The process that made the last call."""
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine that waits only through waits.py, and return its result."""
         try:
             if self.process is None or not self.process.is_current():

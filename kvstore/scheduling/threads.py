@@ -22,13 +22,11 @@ from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from kvstore.process.forks import Process, this_process
 from kvstore.process.unpatched import NativeSocket, is_patched, is_patched_by_gevent, monotonic, native_lock, unpatched
 from kvstore.scheduling.blocking_call import WAIT_SLICE_S
-
-T = TypeVar("T")
 
 POLL_S = 0.0005
 """The first pause of a greenlet that polls an Event under eventlet. The pauses grow by a tenth of the time waited."""
@@ -179,7 +177,7 @@ class _HubCalls:
             self._functions.popleft()()
 
 
-class ThreadQueue(Protocol[T]):
+class ThreadQueue[T](Protocol):
     """The queue on which one of the client's threads waits for work."""
 
     def put(self, item: T) -> None: ...
@@ -230,7 +228,7 @@ class WorkerThread:
         start_thread(name, partial(_run_jobs, self._jobs))
         weakref.finalize(self, _end_thread, self._jobs, this_process()).atexit = False
 
-    def submit(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def submit[T](self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Queue a function, and return a future of the running event loop. Cancelling it may skip the function."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._jobs.put(partial(_run_job, function, future))

@@ -6,23 +6,21 @@ import asyncio
 import math
 import threading
 from collections.abc import Collection, Coroutine, Iterable
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 from kvstore.process.unpatched import monotonic
 from kvstore.scheduling import timers
 from kvstore.scheduling.blocking_call import CURRENT_CALL, BlockingTask, suspend
 from kvstore.scheduling.tasks import ignore_error, running_loop
 
-T_co = TypeVar("T_co", covariant=True)
 
-
-class Task(Protocol[T_co]):
+class Task[T](Protocol):
     """The methods that an asyncio task and a task of a blocking call have in common."""
 
     def done(self) -> bool: ...
     def cancel(self) -> object: ...
     def cancelled(self) -> bool: ...
-    def result(self) -> T_co: ...
+    def result(self) -> T: ...
 
 
 class Signal(Task[None], Protocol):

@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
-from typing import TypeVar
 
 from kvstore.errors import KvstoreError, QuotaExceeded
 
@@ -20,10 +19,7 @@ BATCH_BYTES = 2 << 20
 FREED_SPACE_S = 2.0
 """The quotas of a cluster count freed space within this time."""
 
-T = TypeVar("T")
-Write = TypeVar("Write")
-Operation = TypeVar("Operation")
-Outcome = tuple[Write, Operation, object]
+type Outcome[Write, Operation] = tuple[Write, Operation, object]
 """A write, the operation that was sent for it, and the operation's result or KvstoreError."""
 
 
@@ -44,7 +40,7 @@ class RetryPolicy:
     lasting_code: str | None = None
     """The code with which an error of a transient class is not retried."""
 
-    async def run(self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
+    async def run[T](self, attempt: Callable[[], Awaitable[T]], final: tuple[type[Exception], ...] = ()) -> T:
         """Call `attempt` until it succeeds or the timeout expires. The error types in `final` are not retried."""
         deadline_s = monotonic() + self.timeout_s
         while True:

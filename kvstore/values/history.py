@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 
 from kvstore.values.arguments import Consistency, Count
-from kvstore.values.json_decoding import ANY_JSON, Decoded, decode_json
+from kvstore.values.json_decoding import ANY_JSON, decode_json
 
 
 class HistoryEntry(msgspec.Struct, frozen=True):
@@ -46,7 +46,7 @@ class HistoryEntry(msgspec.Struct, frozen=True):
         """
         return None if self.value is None else self.value.decode()
 
-    def json(self, type: type[Decoded] = ANY_JSON) -> Decoded:
+    def json[Decoded = Any](self, type: type[Decoded] = ANY_JSON) -> Decoded:
         """Decode the value as JSON.
 
         Args:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import codecs
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from kvstore.values.json_types import decoder_of
 
-Decoded = TypeVar("Decoded", default=Any)
 ANY_JSON: Any = Any
 """The default type of decoded JSON, which stands for plain dictionaries, lists, text, numbers, booleans and None."""
 

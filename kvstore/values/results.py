@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from kvstore.values.json_decoding import ANY_JSON, Decoded, decode_json
+from kvstore.values.json_decoding import ANY_JSON, decode_json
 
 
 class Receipt(msgspec.Struct, frozen=True):
@@ -68,7 +68,7 @@ class Value(msgspec.Struct, frozen=True):
         """
         return self.value.decode()
 
-    def json(self, type: type[Decoded] = ANY_JSON) -> Decoded:
+    def json[Decoded = Any](self, type: type[Decoded] = ANY_JSON) -> Decoded:
         """Decode the value as JSON.
 
         Args:
@@ -140,7 +140,7 @@ class Entry(msgspec.Struct, frozen=True):
         """
         return None if self.value is None else self.value.decode()
 
-    def json(self, type: type[Decoded] = ANY_JSON) -> Decoded:
+    def json[Decoded = Any](self, type: type[Decoded] = ANY_JSON) -> Decoded:
         """Decode the value as JSON.
 
         Args:

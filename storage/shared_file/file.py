@@ -16,7 +16,6 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from kvstore.process.forks import abandon, this_process
 from kvstore.process.interruptions import raise_if_interruption
@@ -33,9 +32,6 @@ from kvstore.storage.shared_file.rows import file_checksum
 from kvstore.storage.shared_file.transaction import CommitState, ReadTransaction, WriteTransaction
 from kvstore.storage.sqlite.errors import is_disk_full, is_malformed, primary_code
 from kvstore.storage.sqlite.pragmas import apply_settings, connect, require_supported_sqlite
-
-T = TypeVar("T")
-Transaction = TypeVar("Transaction", bound=ReadTransaction)
 
 _BUSY = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 QUOTA_PROBE_BYTES = 48 << 20
@@ -79,14 +75,14 @@ class SharedFile:
             raise DirectReadDeclined
         return self._direct.entry(key, self._identity, may_queue)
 
-    def read(self, work: Callable[[ReadTransaction], T], timeout_s: float = math.inf) -> T:
+    def read[T](self, work: Callable[[ReadTransaction], T], timeout_s: float = math.inf) -> T:
         """Call `work` in a read transaction, which sees a consistent snapshot of the file, and return its result.
 
         `timeout_s` limits the wait for other threads. Raises FileBusy, FileUnusable, FileFailed or EntryCorrupt.
         """
         return self._in_transaction(ReadTransaction, lambda _, transaction: work(transaction), timeout_s)
 
-    def write(self, work: Callable[[WriteTransaction], T], timeout_s: float = math.inf) -> T:
+    def write[T](self, work: Callable[[WriteTransaction], T], timeout_s: float = math.inf) -> T:
         """Call `work` in an exclusive write transaction, commit its changes durably, and return its result.
 
         `work` is called at most once. If it raises, its changes are rolled back. After FileBusy, FileUnusable,
@@ -95,7 +91,7 @@ class SharedFile:
         """
         return self._in_transaction(WriteTransaction, partial(self._write, work), timeout_s)
 
-    def _write(
+    def _write[T](
         self, work: Callable[[WriteTransaction], T], connection: sqlite3.Connection, transaction: WriteTransaction
     ) -> T:
         self._check_journal_mode(connection)
@@ -137,7 +133,7 @@ class SharedFile:
             self._direct = DirectReader(self.path)
             self.forget_connection()
 
-    def _in_transaction(
+    def _in_transaction[Transaction: ReadTransaction, T](
         self, kind: type[Transaction], use: Callable[[sqlite3.Connection, Transaction], T], timeout_s: float
     ) -> T:
         """Call `use` in a transaction, with the connection reserved for this thread, and translate SQLite's errors."""

@@ -14,7 +14,7 @@ import copy
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from kvstore.process.unpatched import NativeRLock, monotonic, native_lock
 from kvstore.storage.engine import CommitFailed, StorageError
@@ -22,8 +22,6 @@ from kvstore.storage.io_errors import log
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFailed, busy_in_this_process
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.transaction import CommitState, WriteTransaction
-
-T = TypeVar("T")
 
 GROUP_WRITES_MAX = 256
 GROUP_S_MAX = 0.05
@@ -75,16 +73,16 @@ class WriteQueue:
         self._waiting: dict[QueuedWrite[Any], None] = {}
         self._leader = NativeRLock()
 
-    def add(self, write: QueuedWrite[T]) -> None:
+    def add[T](self, write: QueuedWrite[T]) -> None:
         """Let a leader take this write. The caller must then call commit() or withdraw()."""
         self._waiting[write] = None
 
-    def withdraw(self, write: QueuedWrite[T]) -> bool:
+    def withdraw[T](self, write: QueuedWrite[T]) -> bool:
         """Remove a write from the queue. Return True if it has not started, and so will never be applied."""
         self._waiting.pop(write, None)
         return write.withdraw()
 
-    def commit(self, write: QueuedWrite[T], deadline_s: float) -> T:
+    def commit[T](self, write: QueuedWrite[T], deadline_s: float) -> T:
         """Block until a queued write is committed. Return the result or raise the error that it would have alone.
 
         Raise FileBusy if the write has not started by the deadline, which is a value of monotonic().

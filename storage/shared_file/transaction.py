@@ -7,7 +7,6 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, suppress
 from enum import Enum, auto
 from functools import cached_property
-from typing import TypeVar
 
 from kvstore.storage.ballot import BALLOT_MAX, COUNTER_BITS, EPOCH_MS, NODE_ID_BITS
 from kvstore.storage.ranges import KeyRange
@@ -33,8 +32,6 @@ from kvstore.storage.shared_file.rows import (
 )
 from kvstore.storage.sqlite.ranges.sizes import size_block_of, sizes_query
 from kvstore.storage.sqlite.rows import SIZE, SqlRow
-
-T = TypeVar("T")
 
 _COUNT_BLOCK_ROWS = 500
 """The number of rows that a count fetches and verifies at a time."""
@@ -292,7 +289,7 @@ class WriteTransaction(ReadTransaction):
         """A running count of the rows that were written or deleted. Only differences have a meaning."""
         return self._connection.total_changes
 
-    def without_secure_delete(self, work: Callable[[WriteTransaction], T]) -> T:
+    def without_secure_delete[T](self, work: Callable[[WriteTransaction], T]) -> T:
         """Run `work` without overwriting the data that it deletes.
 
         Overwriting needs as much journal space as the deleted data takes up.
@@ -304,7 +301,7 @@ class WriteTransaction(ReadTransaction):
         finally:
             self._connection.execute(f"PRAGMA secure_delete = {('OFF', 'ON', 'FAST')[setting]}")
 
-    def in_savepoint(
+    def in_savepoint[T](
         self, work: Callable[[WriteTransaction], T], errors: tuple[type[Exception], ...]
     ) -> tuple[T | None, Exception | None, bool]:
         """Run `work` in a SQLite savepoint. Return its result, its error, and whether it changed anything.

@@ -11,7 +11,6 @@ import sqlite3
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from kvstore.storage.ballot import EPOCH_MS, NONE, ballot_of
 from kvstore.storage.disk_usage import DiskUsage
@@ -62,8 +61,6 @@ from kvstore.storage.sqlite.rows import SqlRow
 from kvstore.storage.sqlite.thread import DatabaseThread, OnDone
 from kvstore.storage.sqlite.writing.statements import batch_statements
 from kvstore.storage.sqlite.writing.writer import SqliteWriter
-
-T = TypeVar("T")
 
 ESTIMATE_FLUSH_S = 1.0
 """How long a size estimate that may wait leaves the journal flush to other transactions.
@@ -576,7 +573,7 @@ class SqliteEngine:
             self._failure = outcome
             self._flusher.stop()
 
-    async def _in_thread(self, work: Callable[[], T], on_done: OnDone[T] | None = None) -> T:
+    async def _in_thread[T](self, work: Callable[[], T], on_done: OnDone[T] | None = None) -> T:
         """Run `work` in the writer thread and return its result. `on_done` runs even if the caller is cancelled."""
         assert self._thread is not None
         return await self._thread.submit(work, on_done)

@@ -6,10 +6,9 @@ import asyncio
 from collections.abc import Callable
 from queue import SimpleQueue
 from threading import Thread
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
-OnDone = Callable[[T | BaseException], None]
+type OnDone[T] = Callable[[T | BaseException], None]
 
 
 class DatabaseThread:
@@ -25,7 +24,7 @@ class DatabaseThread:
         )
         Thread(target=self._run, name=name, daemon=True).start()
 
-    def submit(self, work: Callable[[], T], on_done: OnDone[T] | None = None) -> asyncio.Future[T]:
+    def submit[T](self, work: Callable[[], T], on_done: OnDone[T] | None = None) -> asyncio.Future[T]:
         """Queue `work` to run in the thread, and return a future for its result or exception.
 
         `on_done` is called on the event loop with that result or exception, before the future completes. Both `work`

@@ -13,7 +13,7 @@ from contextlib import suppress
 from copy import deepcopy
 from math import inf
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kvstore.cluster.identity.membership_state import MembershipState
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, NodeIdentity
@@ -33,7 +33,6 @@ from tests.simulation.network import ADDRESS, FIRST_PORT, SimulatedNetwork, Simu
 from tests.simulation.options import SimulationOptions
 from tests.support.memory_engine import MemoryDirectory, MemoryEngine
 
-Result = TypeVar("Result")
 CLUSTER_NAME = "simulation"
 RESERVE_BYTES = 1 << 20
 PLENTY_BYTES = 1 << 40
@@ -404,7 +403,7 @@ class Machine:
         copy.in_use = False
         return copy
 
-    def call(
+    def call[Result](
         self, work: Callable[[ClusterNode], Coroutine[Any, Any, Result]]
     ) -> asyncio.Future[Result | ConnectionBroken | ConnectionRefused]:
         """Run a client's request in the machine's process. The future holds the result or the connection failure."""

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from random import Random
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 KEYS = ("a", "a/1", "a/2", "a/b/2", "a/b/3", "a/c/", "a0", "ç é%2F?#a/b.json")
 """In byte order. "a0" is the first key after the prefix "a/", and a permission for "a" does not cover it.
@@ -33,15 +31,15 @@ class Dice(Random):
     def chance(self, probability: float) -> bool:
         return self.random() < probability
 
-    def one_of(self, *items: T) -> T:
+    def one_of[T](self, *items: T) -> T:
         return self.choice(items)
 
-    def recent(self, items: Iterable[T]) -> T:
+    def recent[T](self, items: Iterable[T]) -> T:
         """Choose any item, but prefer the last ones."""
         items = list(items)
         return items[-1 - int(self.expovariate(0.4)) % len(items)]
 
-    def some(self, items: Iterable[T], least: int, most: int) -> list[T]:
+    def some[T](self, items: Iterable[T], least: int, most: int) -> list[T]:
         items = list(items)
         return self.sample(items, min(self.randint(least, most), len(items)))
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 
@@ -43,8 +42,6 @@ TRIED_NODES_MAX = 3
 If the three most up-to-date nodes fail, the others would fail too.
 """
 
-T = TypeVar("T")
-
 
 class MembershipClient:
     """Sends membership requests to the most up-to-date nodes of the cluster that the endpoints belong to."""
@@ -59,11 +56,11 @@ class MembershipClient:
         self._overviews: dict[str, ClusterOverview] = {}
         """Each node's view of the cluster from the latest round of queries, by the node's address."""
 
-    async def get(self, path: str, response_type: type[T], timeout_s: float = CHANGE_TIMEOUT_S) -> T:
+    async def get[T](self, path: str, response_type: type[T], timeout_s: float = CHANGE_TIMEOUT_S) -> T:
         """Send a GET request and return the decoded response. Raises KvstoreError or CommandFailed."""
         return await self._send("GET", path, b"", response_type, timeout_s)
 
-    async def post(self, path: str, response_type: type[T], /, **fields: object) -> T:
+    async def post[T](self, path: str, response_type: type[T], /, **fields: object) -> T:
         """Send `fields` as a JSON body and return the decoded response. Raises KvstoreError or CommandFailed.
 
         The request is retried on another node only if it was certainly not applied.
@@ -84,7 +81,7 @@ class MembershipClient:
         members = [overview for overview in self._overviews.values() if overview.is_member]
         return await find_running(self._nodes, members, names) if names else []
 
-    async def _send(self, method: str, path: str, body: bytes, response_type: type[T], timeout_s: float) -> T:
+    async def _send[T](self, method: str, path: str, body: bytes, response_type: type[T], timeout_s: float) -> T:
         errors: list[KvstoreError] = []
         headers = {"Content-Type": "application/json"} if body else {}
         for address in await self._best_addresses():

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import click
 
 from kvstore.cli.common.errors import CommandFailed
-from kvstore.cli.common.options import Decorated, option
+from kvstore.cli.common.options import option
 from kvstore.tools.local.cluster import HOST, PEER_PORT_OFFSET, Layout, is_free
 
 NODES_MAX = 32
@@ -16,7 +17,7 @@ BASE_PORT_MAX = 65_535 - PEER_PORT_OFFSET - 16
 """The highest base port, at which all HTTP and peer ports of 16 nodes are valid."""
 
 
-def base_port_option(default_help: str) -> Callable[[Decorated], Decorated]:
+def base_port_option[Decorated: Callable[..., Any]](default_help: str) -> Callable[[Decorated], Decorated]:
     """Return the `--base-port` option. `default_help` is appended to the help text and describes the default."""
     help_text = (
         "HTTP port of the first node. The other nodes use the following ports, and each node's peer port is its HTTP "

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from typing import Any
 
 import click
 from msgspec import UNSET, UnsetType
 
 from kvstore.api.parsers.durations import parse_seconds
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, Decorated, atomic_options, combine_options, option
+from kvstore.cli.common.options import DURATION, atomic_options, combine_options, option
 from kvstore.values import Fence
 
 if_match_option = option(
@@ -47,7 +48,7 @@ atomic_update_options = combine_options(if_match_option, fence_option, atomic_op
 """The options that `incr`, `append`, `touch` and `getset` share."""
 
 
-def value_file_option(help_text: str) -> Callable[[Decorated], Decorated]:
+def value_file_option[Decorated: Callable[..., Any]](help_text: str) -> Callable[[Decorated], Decorated]:
     """Return the `--file` option of `put` and `get`, which names a file that holds the value.
 
     The option has no environment variable, because KVSTORE_FILE names an embedded store, and `lock run` may set it.

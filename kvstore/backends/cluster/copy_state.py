@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 from kvstore.api.bodies.copy_state import Lineage, Mark, TokenMark
 from kvstore.api.paths import CLUSTER, COPY, COPY_MARKS, COPY_SOURCES, PROMOTION
 from kvstore.backends.cluster.encoding.requests import JSON
-from kvstore.backends.cluster.encoding.responses import Result, decode_response
+from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.errors import DiskFull, KvstoreError, Unavailable, Unsupported
 
@@ -52,7 +52,7 @@ class HttpCopyState:
     def _write(self, method: str, path: str, body: object) -> Request:
         return Request(method, path, self._query, {**JSON, COPY: "true"}, json.encode(body), may_repeat=True)
 
-    async def _send(self, request: Request, decode: Callable[[Any], Result]) -> Result:
+    async def _send[Result](self, request: Request, decode: Callable[[Any], Result]) -> Result:
         """Send a request, and decode the JSON response. Raise Unsupported if a node or a proxy lacks the route."""
         try:
             response = await self._nodes.send(request, self._timeout_s)

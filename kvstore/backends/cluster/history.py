@@ -18,7 +18,7 @@ from kvstore.api.paths import CHANGES, HISTORY, POLICIES
 from kvstore.api.rules.policy_warnings import LOSS_CODE
 from kvstore.api.rules.validation import needs_literal
 from kvstore.backends.cluster.encoding.requests import JSON
-from kvstore.backends.cluster.encoding.responses import Result, decode_response, value_bytes_of
+from kvstore.backends.cluster.encoding.responses import decode_response, value_bytes_of
 from kvstore.backends.cluster.encoding.unsupported import NOT_YET_SUPPORTED
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.history import ChangesPage, HistoryPage, PlanPage, PolicyResult, Restorable
@@ -85,7 +85,7 @@ class HttpHistory:
     async def remove_policy(self, prefix: str, *, accept_loss: bool) -> bool:
         return await self._change_policy("DELETE", {"prefix": prefix}, _removal_of, accept_loss)
 
-    async def _change_policy(
+    async def _change_policy[Result](
         self, method: str, query: dict[str, str], decode: Callable[[Any], Result], accept_loss: bool, body: bytes = b""
     ) -> Result:
         """Accept a loss only once it was refused, because a node of release 0.7.0 takes ANY_LOSS for a wrong id."""
@@ -97,7 +97,7 @@ class HttpHistory:
             loss_id = error.fields["loss_id"]
         return await self._send(method, POLICIES, query | {"accept_loss": loss_id}, decode, body)
 
-    async def _send(
+    async def _send[Result](
         self, method: str, path: str, query: Mapping[str, str], decode: Callable[[Any], Result], body: bytes = b""
     ) -> Result:
         request = Request(method, path, query, JSON if body else {}, body, lasting_code=NOT_YET_SUPPORTED)

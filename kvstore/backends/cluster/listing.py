@@ -14,7 +14,6 @@ from kvstore.api.parsers.durations import seconds_until
 from kvstore.api.paths import COUNT, LISTING
 from kvstore.backends.cluster.encoding import responses, sessions
 from kvstore.backends.cluster.encoding.requests import read_query_of
-from kvstore.backends.cluster.encoding.responses import Result
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.store import CallOptions, PageCount, ReceivedPage
@@ -27,7 +26,7 @@ RELEASE_TIMEOUT_S = 0.5
 """The timeout for freeing a snapshot early. It is short, because the caller waits, and an idle snapshot ends anyway."""
 _Continuation = tuple[str | None, str | None]
 """The fields `next` and `snapshot` of a response."""
-_PageDecoder = Callable[[NodeResponse], tuple[Result, _Continuation]]
+type _PageDecoder[Result] = Callable[[NodeResponse], tuple[Result, _Continuation]]
 _decode_packed = msgpack.Decoder(PackedPage).decode
 
 
@@ -57,7 +56,7 @@ class HttpPageReader:
         query = read_query_of(self._options, prefix=prefix or None, after=after)
         return await self._fetch(prefix, Request("GET", COUNT, query, is_open_ended=True), _count_of)
 
-    async def _fetch(self, prefix: str, request: Request, decode: _PageDecoder[Result]) -> Result:
+    async def _fetch[Result](self, prefix: str, request: Request, decode: _PageDecoder[Result]) -> Result:
         """Send the request for a page. With a snapshot, read the page from it, and note its id for the next page."""
         request = replace(request, outbox_endpoint=self._nodes.recent_changes.endpoint_for_prefix(prefix))
         if (snapshot := self._options.snapshot) is not None:

@@ -33,7 +33,7 @@ from kvstore.backends.cluster.encoding.requests import (
     with_change_id,
     with_idempotency_key,
 )
-from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
+from kvstore.backends.cluster.encoding.responses import ResponseDecoder
 from kvstore.backends.cluster.locks import HttpLocks
 from kvstore.backends.cluster.nodes import Nodes, Request, rejects_idempotency_key
 from kvstore.backends.cluster.transport.messages import NodeResponse
@@ -214,7 +214,7 @@ class HttpStore:
         send = partial(self._send_write, operation, decoder=partial(_atomic_result, operation))
         return await (_at_default_level(send, options) if isinstance(operation, _CHANGES) else send(options))
 
-    async def _send_write(
+    async def _send_write[Result](
         self, operation: values.TxnStep, options: CallOptions, decoder: ResponseDecoder[Result]
     ) -> Result:
         """Send a write of one key.
@@ -244,7 +244,7 @@ class HttpStore:
             self._queue_tickets[caller] = operation.key, error.fields.get("turn", 0)
             raise
 
-    def _noting_changes(self, keys: Sequence[str], decoder: ResponseDecoder[Result]) -> ResponseDecoder[Result]:
+    def _noting_changes[Result](self, keys: Sequence[str], decoder: ResponseDecoder[Result]) -> ResponseDecoder[Result]:
         """Return a decoder that also remembers which node took the weak changes of these keys."""
 
         def decode(response: NodeResponse) -> Result:
@@ -372,7 +372,7 @@ class HttpStore:
             detail = "Read failed: no node completed the batch of reads. Nothing was changed. Try again."
             raise ReadFailed(detail, status=error.status) from error
 
-    async def _send_non_atomic(
+    async def _send_non_atomic[Result](
         self, request: Request, options: CallOptions, decoder: ResponseDecoder[Result], generate_key: bool = True
     ) -> Result:
         """Send a batch or a prefix delete.
@@ -466,14 +466,14 @@ class HttpStore:
     def _timeout(self, timeout_s: float | None) -> float:
         return self.timeout_s if timeout_s is None else timeout_s
 
-    async def _send(
+    async def _send[Result](
         self, request: Request, timeout_s: float | None, decoder: ResponseDecoder[Result], is_read: bool = False
     ) -> Result:
         """Send a request and decode its response. Set `is_read` for a POST request that changes nothing."""
         response = await self._nodes.send(request, self._timeout(timeout_s))
         return responses.decode_response(response, decoder, is_read=is_read or request.is_read)
 
-    def _send_in_session(
+    def _send_in_session[Result](
         self, keys: Sequence[str], request: Request, options: CallOptions, decoder: ResponseDecoder[Result]
     ) -> Awaitable[Result]:
         """Send a request for these keys. In a read-your-writes session, send the known versions and record new ones."""
@@ -500,7 +500,7 @@ def _needs_level(options: CallOptions) -> bool:
     return options.consistency is None and options.idempotency_key is None
 
 
-async def _at_default_level(send: Callable[[CallOptions], Awaitable[Result]], options: CallOptions) -> Result:
+async def _at_default_level[Result](send: Callable[[CallOptions], Awaitable[Result]], options: CallOptions) -> Result:
     """Send a request with an increment or an append, as Request.needs_level describes.
 
     An error without a level comes from the node's own default, which never weakens such a request.
@@ -514,7 +514,7 @@ async def _at_default_level(send: Callable[[CallOptions], Awaitable[Result]], op
     return await send(replace(options, consistency=level))
 
 
-async def _none_if_missing(pending: Awaitable[Result]) -> Result | None:
+async def _none_if_missing[Result](pending: Awaitable[Result]) -> Result | None:
     """Await a result, and return None if the key or vote does not exist or the lock is not held."""
     try:
         return await pending

@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore import errors
 from kvstore.api.failures.outages import WRITE_OUTAGES
@@ -24,8 +24,6 @@ from kvstore.process.unpatched import monotonic
 from kvstore.scheduling import timers
 from kvstore.scheduling.pauses import RunningClock
 from kvstore.values import Receipt
-
-T = TypeVar("T")
 
 ATTEMPT_TIMEOUT_S = 1.0
 """The initial time to wait for one member before trying another.
@@ -97,7 +95,7 @@ class EngineCall:
         """
         return wall_ms() + self.clock_offset_ms
 
-    async def retry(self, work: Callable[..., Awaitable[T]], *arguments: Any, **keywords: Any) -> T:
+    async def retry[T](self, work: Callable[..., Awaitable[T]], *arguments: Any, **keywords: Any) -> T:
         """Call `work`, which must be safe to repeat, until it succeeds or the deadline passes.
 
         Raise ReadTimedOut or a subclass of NotApplied if no attempt succeeds.
@@ -109,7 +107,7 @@ class EngineCall:
             except WRITE_OUTAGES as error:
                 await self._back_off(error)
 
-    async def retry_at_revision(self, read: Callable[..., Awaitable[T]], *arguments: Any, **keywords: Any) -> T:
+    async def retry_at_revision[T](self, read: Callable[..., Awaitable[T]], *arguments: Any, **keywords: Any) -> T:
         """Retry a read at a fixed revision. A compacted revision never comes back, so Compacted is raised at once."""
 
         async def attempt() -> T:
@@ -208,7 +206,7 @@ class EngineCall:
             detail = f"Timeout connecting to {self.name}. Nothing was sent. Check that its members are running."
             raise errors.NoNodeReachable(detail, is_silent=True) from error
 
-    async def _attempt(self, attempt_timeout_s: float, work: Awaitable[T]) -> T:
+    async def _attempt[T](self, attempt_timeout_s: float, work: Awaitable[T]) -> T:
         try:
             async with self._timeout(min(attempt_timeout_s, self.remaining_s)):
                 return await work

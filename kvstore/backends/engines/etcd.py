@@ -9,7 +9,7 @@ import os
 import secrets
 from collections.abc import AsyncGenerator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import aiohttp
 import msgspec
@@ -30,8 +30,6 @@ from kvstore.cluster.model.keys import common_prefix_length
 from kvstore.process.unpatched import monotonic
 from kvstore.scheduling import pauses, tasks, timers
 from kvstore.scheduling.race import Race
-
-T = TypeVar("T")
 
 PORT = 2379
 """etcd's default client port."""
@@ -439,7 +437,7 @@ class Etcd:
         is_etcd = b"etcdserver" in response.body
         return None if is_etcd else errors.NoNodeReachable("the server at this address is not etcd")
 
-    async def _while_alive(self, member: str, work: Coroutine[Any, Any, T]) -> T:
+    async def _while_alive[T](self, member: str, work: Coroutine[Any, Any, T]) -> T:
         """Wait for `work` while the member responds to probes. Raise TimeoutError if the member stops responding."""
         task = tasks.start_background_task(work, "wait for etcd")
         task.add_done_callback(tasks.ignore_error)

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kvstore.api.failures.error_mapping import expires_in_s
 from kvstore.api.limits import BATCH_BYTES_MAX, LIST_LIMIT_MAX, VALUE_BYTES_MAX
@@ -23,8 +23,6 @@ from kvstore.errors import NotAllowed, OutcomeUnknown
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
 from kvstore.values import Entry, ListPage, common_prefix_entry
-
-T = TypeVar("T")
 
 FIRST_SCAN_KEYS = BATCH_BYTES_MAX // VALUE_BYTES_MAX
 """The number of keys that the first range read of a listing page requests. They fit even if all values are huge."""
@@ -174,7 +172,7 @@ class PageScanner:
     def _next_after(self) -> str | None:
         return self._cursor.next if layout.unreserved_ranges(self._cursor.first, self._cursor.end) else None
 
-    async def _retry(self, scan: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    async def _retry[T](self, scan: Callable[..., Awaitable[T]], *arguments: Any) -> T:
         """Retry a scan like EngineCall.retry(), but end a snapshot whose revision has been compacted."""
         if self._moment is None:
             return await self._call.retry(scan, *arguments)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TypeVar
 
 from msgspec import Struct
 
@@ -16,9 +15,6 @@ from kvstore.cluster.runtime.clock import Clock
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageError
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileUnusable
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
-
-T = TypeVar("T")
-Transaction = TypeVar("Transaction", bound=ReadTransaction)
 
 
 class NeedsWriteTransaction(Exception):
@@ -41,17 +37,19 @@ class FileCall(Struct, frozen=True):
     precondition: Callable[[ReadTransaction], None] | None = None
     """Runs first in each write transaction, and can abort it by raising KvstoreError."""
 
-    def timed(self, work: Callable[[Transaction, int], T]) -> Callable[[Transaction], T]:
+    def timed[Transaction: ReadTransaction, T](
+        self, work: Callable[[Transaction, int], T]
+    ) -> Callable[[Transaction], T]:
         """Give `work` the time within its transaction. An earlier time could expire a value from after a clock step."""
         return lambda file: work(file, self.clock.wall_ms())
 
-    async def read(self, work: Callable[[ReadTransaction], T]) -> T:
+    async def read[T](self, work: Callable[[ReadTransaction], T]) -> T:
         """Run `work` in a read transaction, and again in a write transaction if it raises NeedsWriteTransaction."""
         with client_errors(is_read=True), suppress(NeedsWriteTransaction):
             return await self.runner.read(work, self.timeout_s)
         return await self.write(work, is_read=True)
 
-    async def write(self, work: Callable[[WriteTransaction], T], *, is_read: bool = False) -> T:
+    async def write[T](self, work: Callable[[WriteTransaction], T], *, is_read: bool = False) -> T:
         """Run `work` in a write transaction. With `is_read`, a failure is reported as a failed read."""
         with client_errors(is_read=is_read):
             checked = work if self.precondition is None else partial(_after, self.precondition, work)

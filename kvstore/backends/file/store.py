@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from copy import copy
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -60,7 +60,6 @@ from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import ReadTransaction
 
-T = TypeVar("T")
 HolderMethod = Callable[[RegisterLock, bytes, float], Awaitable[LockGrant | None]]
 
 CLEANUP_TIMEOUT_S = 5.0
@@ -208,7 +207,7 @@ class FileStore(LocalStore):
         with client_errors(is_read=True):
             return build() if waits.is_blocking() else await WorkerThread("kvstore listing").submit(build)
 
-    async def _read_page(self, work: Callable[[ReadTransaction, int], T], options: CallOptions) -> T:
+    async def _read_page[T](self, work: Callable[[ReadTransaction, int], T], options: CallOptions) -> T:
         """Call `work` with a transaction and the current time, to read one page of a listing or a count."""
         call = self._call(options.timeout_s)
         if (snapshot := options.snapshot) is None:

@@ -12,7 +12,6 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 from kvstore.errors import KvstoreError
 from kvstore.process.forks import PerProcess, this_process
@@ -26,8 +25,6 @@ from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, busy_in_t
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.group_commit import QueuedWrite, WriteQueue
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
-
-T = TypeVar("T")
 
 LONGEST_PAUSE_S = 0.01
 """The initial limit of the pause before retrying a locked file. Other processes can commit a few times in it."""
@@ -61,11 +58,11 @@ class TransactionRunner:
         self._random = random.Random()
         self._state = PerProcess(partial(_ProcessState, file))
 
-    async def read(self, work: Callable[[ReadTransaction], T], timeout_s: float) -> T:
+    async def read[T](self, work: Callable[[ReadTransaction], T], timeout_s: float) -> T:
         """Run `work` in a read transaction. Raise FileBusy if the file is still locked after `timeout_s` seconds."""
         return await self._run_with_retries(partial(self._read_once, work), timeout_s)
 
-    async def write(self, work: Callable[[WriteTransaction], T], timeout_s: float) -> T:
+    async def write[T](self, work: Callable[[WriteTransaction], T], timeout_s: float) -> T:
         """Run `work` in a write transaction. Raise FileBusy if the file is still locked after `timeout_s` seconds.
 
         Concurrent writes share one commit. Cancelling the call does not stop or undo a transaction that has started.
@@ -82,7 +79,7 @@ class TransactionRunner:
             attempt = partial(self._write_once, lambda file: file.without_secure_delete(work))
             return await self._run_with_retries(attempt, timeout_s)
 
-    def _work_and_sweep(self, work: Callable[[WriteTransaction], T], file: WriteTransaction) -> T:
+    def _work_and_sweep[T](self, work: Callable[[WriteTransaction], T], file: WriteTransaction) -> T:
         rows_before = file.changed_rows
         result = work(file)
         if file.is_dirty:
@@ -103,7 +100,7 @@ class TransactionRunner:
             state.worker = None
             await asyncio.shield(closing)
 
-    async def _run_with_retries(self, attempt: Callable[[float], Awaitable[T]], timeout_s: float) -> T:
+    async def _run_with_retries[T](self, attempt: Callable[[float], Awaitable[T]], timeout_s: float) -> T:
         started_s = waits.now_s()
         first_error: FileBusy | None = None
         while True:
@@ -122,7 +119,7 @@ class TransactionRunner:
         longest_s = max(LONGEST_PAUSE_S * (1 - waited_s / PAUSE_DECAY_S), SHORTEST_PAUSE_S)
         return self._random.uniform(SHORTEST_PAUSE_S / 2, longest_s)
 
-    async def _read_once(self, work: Callable[[ReadTransaction], T], timeout_s: float) -> T:
+    async def _read_once[T](self, work: Callable[[ReadTransaction], T], timeout_s: float) -> T:
         if not waits.is_blocking():
             has_started = False
 
@@ -136,7 +133,7 @@ class TransactionRunner:
             await waits.sleep(0)
         return self._file.read(work, timeout_s)
 
-    async def _write_once(self, work: Callable[[WriteTransaction], T], timeout_s: float) -> T:
+    async def _write_once[T](self, work: Callable[[WriteTransaction], T], timeout_s: float) -> T:
         queue = self._state.get().writes
         write = QueuedWrite(work)
         commit = partial(queue.commit, write, monotonic() + timeout_s)
@@ -151,7 +148,7 @@ class TransactionRunner:
             queue.withdraw(write)
             raise
 
-    async def _on_worker(self, function: Callable[[], T], timeout_s: float, may_give_up: Callable[[], bool]) -> T:
+    async def _on_worker[T](self, function: Callable[[], T], timeout_s: float, may_give_up: Callable[[], bool]) -> T:
         state = self._state.get()
         state.worker = state.worker or WorkerThread("kvstore file")
         finished = state.worker.submit(function)

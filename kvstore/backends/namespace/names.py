@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 from hashlib import sha256
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -19,9 +19,6 @@ from kvstore.backends.store import CallOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadFence, KvstoreError
 from kvstore.values.fences import AbsoluteFence
-
-T = TypeVar("T")
-Step = TypeVar("Step", bound=values.TxnStep | values.Compare)
 
 PREFIX_BYTES_MAX = KEY_BYTES_MAX - 1
 """A longer prefix would leave no room for a key."""
@@ -45,7 +42,7 @@ class Names:
             validation.lock_name(b"")
         return self.prefix + name
 
-    def full_step(self, step: Step) -> Step:
+    def full_step[Step: values.TxnStep | values.Compare](self, step: Step) -> Step:
         fields: dict[str, Any] = {"key": self.full_key(step.key)}
         if (fence := getattr(step, "fence", None)) is not None:
             fields["fence"] = self._full_fence(fence)
@@ -73,7 +70,7 @@ class Names:
         """Remove the prefix. A shorter prefix, such as that of a quota, covers the whole namespace and becomes ""."""
         return full_name[len(self.prefix) :]
 
-    def relative_result(self, result: T, field: str = "key") -> T:
+    def relative_result[T](self, result: T, field: str = "key") -> T:
         """Return a result with a relative name in this field. None and numbers are returned as they are."""
         struct: Any = result
         if result is not None and not isinstance(result, int):

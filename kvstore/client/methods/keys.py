@@ -5,6 +5,8 @@ The synchronous client shows these docstrings too, so they must not assume `awai
 
 from __future__ import annotations
 
+from typing import Any
+
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
@@ -37,7 +39,6 @@ from kvstore.values import (
     Consistency,
     Count,
     Data,
-    Decoded,
     Delete,
     Duration,
     Fence,
@@ -243,7 +244,7 @@ class AsyncKeys(AsyncAtomicOperations):
         """
         return await self._write(Delete(key, if_match, fence), consistency, w, idempotency_key, timeout)
 
-    async def get_json(
+    async def get_json[Decoded = Any](
         self,
         key: str,
         type: type[Decoded] = ANY_JSON,

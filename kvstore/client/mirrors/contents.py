@@ -11,7 +11,7 @@ from kvstore.backends.differences import KnownKeys
 from kvstore.backends.events import Event
 from kvstore.cluster.model.key_digests import fingerprint_of
 from kvstore.errors import TooLarge
-from kvstore.values import ANY_JSON, Decoded, decode_json
+from kvstore.values import ANY_JSON, decode_json
 
 BYTES_MAX = 16 << 20
 """The default limit on the size of a mirror. Every process of an application loads that much when it starts."""
@@ -58,7 +58,7 @@ class MirroredValue(_Attachments):
         """
         return self.value.decode()
 
-    def json(self, type: type[Decoded] = ANY_JSON) -> Decoded:
+    def json[Decoded = Any](self, type: type[Decoded] = ANY_JSON) -> Decoded:
         """Decode the value as JSON. Later calls with the same type return the same object, so do not modify it.
 
         Args:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from math import inf
-from typing import Any, NoReturn, Protocol, TypeVar, overload
+from typing import Any, NoReturn, Protocol, overload
 
 from kvstore.client.mirrors import forks
 from kvstore.client.mirrors.contents import MirroredValue
@@ -13,10 +13,9 @@ from kvstore.client.mirrors.fallbacks import INVALID, decode_setting, earlier_va
 from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.state import MirrorState
 from kvstore.process.pickling import not_picklable
-from kvstore.values import ANY_JSON, Decoded
+from kvstore.values import ANY_JSON
 from kvstore.values.json_types import TYPE_CLASSES, is_type, require_decodable, type_and_default
 
-Default = TypeVar("Default")
 _PickledValues = list[tuple[str, bytes, str, list[tuple[str, bytes]]]]
 
 
@@ -51,7 +50,7 @@ class _Lookups(Mapping[str, MirroredValue]):
     @overload
     def get(self, key: str) -> MirroredValue | None: ...
     @overload
-    def get(self, key: str, default: Default) -> MirroredValue | Default: ...
+    def get[Default](self, key: str, default: Default) -> MirroredValue | Default: ...
     def get(self, key: str, default: Any = None) -> Any:
         """Look up a key in memory.
 
@@ -69,9 +68,11 @@ class _Lookups(Mapping[str, MirroredValue]):
         return self._values().get(key, default)
 
     @overload
-    def get_json(self, key: str, type: type[Decoded] = ANY_JSON) -> Decoded | None: ...
+    def get_json[Decoded = Any](self, key: str, type: type[Decoded] = ANY_JSON) -> Decoded | None: ...
     @overload
-    def get_json(self, key: str, type: type[Decoded] = ANY_JSON, *, default: Default) -> Decoded | Default: ...
+    def get_json[Decoded = Any, Default](
+        self, key: str, type: type[Decoded] = ANY_JSON, *, default: Default
+    ) -> Decoded | Default: ...
     @overload
     def get_json(self, key: str, type: object) -> Any: ...
     def get_json(self, key: str, type: Any = ANY_JSON, *, default: Any = None) -> Any:
@@ -104,9 +105,9 @@ class _Lookups(Mapping[str, MirroredValue]):
     @overload
     def setting(self, key: str, default: None) -> Any: ...
     @overload
-    def setting(self, key: str, default: Default) -> Default: ...
+    def setting[Default](self, key: str, default: Default) -> Default: ...
     @overload
-    def setting(self, key: str, default: Default, type: type[Decoded]) -> Decoded | Default: ...
+    def setting[Default, Decoded = Any](self, key: str, default: Default, type: type[Decoded]) -> Decoded | Default: ...
     @overload
     def setting(self, key: str, default: object, type: object) -> Any: ...
     def setting(self, key: str, default: Any, type: Any = None) -> Any:

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any
 
 from kvstore.backends.store import TIMEOUT_S
-from kvstore.client.client_loop import Result, Work
+from kvstore.client.client_loop import Work
 from kvstore.errors import KvstoreError
 from kvstore.process.forks import PerProcess
 from kvstore.process.unpatched import NativeRLock, is_patched, monotonic
@@ -55,7 +55,7 @@ class BackgroundLoop:
         thread = _process_state.get().thread
         return thread.loop if thread is not None and self in thread.tasks else None
 
-    def run(self, work: Work[Result]) -> Result:
+    def run[Result](self, work: Work[Result]) -> Result:
         """Run a coroutine on the background loop, and return its result. An interruption such as Ctrl-C cancels it."""
         if self.shutdown.is_finalizing():
             raise RuntimeError("The client is closed, because the program is exiting.")

@@ -15,7 +15,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from datetime import datetime
 from functools import partial, wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, Unpack, cast, overload
 
 from msgspec import UNSET
 
@@ -23,7 +23,7 @@ from kvstore.backends.events import PutEvent, RemovalEvent
 from kvstore.backends.optional_members import optional_member
 from kvstore.backends.store import BatchResults, BlockingStore, DirectReads, Store
 from kvstore.client.async_client import AsyncClient, _AsyncNamespace
-from kvstore.client.client_loop import Result, Work
+from kvstore.client.client_loop import Work
 from kvstore.client.locks.sync_locks import Election, Lock
 from kvstore.client.methods.batches import KeysAndValues, distinct_keys, values_by_key
 from kvstore.client.methods.history_gaps import GapHandler, GapReporter
@@ -67,12 +67,11 @@ from kvstore.values import (
     Written,
 )
 
-Method = TypeVar("Method", bound=Callable[..., Any])
-ReadPage = Callable[[str | None], Coroutine[Any, Any, tuple[Sequence[Result], str | None]]]
+type ReadPage[Result] = Callable[[str | None], Coroutine[Any, Any, tuple[Sequence[Result], str | None]]]
 """Takes the cursor that the previous page returned, or None. Returns the items of a page and the next cursor."""
 
 
-def _documented_by(async_method: Callable[..., Any]) -> Callable[[Method], Method]:
+def _documented_by[Method: Callable[..., Any]](async_method: Callable[..., Any]) -> Callable[[Method], Method]:
     """Return a decorator that gives a method the full docstring of its asynchronous counterpart, for help()."""
 
     def decorate(method: Method) -> Method:
@@ -188,7 +187,7 @@ class SyncKeys(ABC):
                 )
 
     @abstractmethod
-    def _run(self, work: Work[Result]) -> Result:
+    def _run[Result](self, work: Work[Result]) -> Result:
         """Run the coroutine of one call, and return its result."""
 
 
@@ -315,7 +314,7 @@ class Session(SyncManyKeys):
         """
         return self._async.header
 
-    def _run(self, work: Work[Result]) -> Result:
+    def _run[Result](self, work: Work[Result]) -> Result:
         return self._client._run(work)
 
 
@@ -514,7 +513,7 @@ class Client(SyncManyKeys):
 
     # ---------------------------------------------------------------------------------------------------------------
 
-    def _run(self, work: Work[Result]) -> Result:
+    def _run[Result](self, work: Work[Result]) -> Result:
         store = self._blocking_store
         if self._runner.is_closed:
             raise RuntimeError("The client is closed.")
@@ -526,7 +525,7 @@ class Client(SyncManyKeys):
             self._run_in_background(self._async._open_store)
         return self._runner.run(work())
 
-    def _iterate(self, read_page: ReadPage[Result]) -> Iterator[Result]:
+    def _iterate[Result](self, read_page: ReadPage[Result]) -> Iterator[Result]:
         # The cursor is the only state between pages, so a forked child continues a listing from the same position.
         cursor = None
         while True:
@@ -581,7 +580,7 @@ class _Namespace(Client):
         if self._async._has_background_work():
             self._run_in_background(self._async.close, self._async._close_soon)
 
-    def _run(self, work: Work[Result]) -> Result:
+    def _run[Result](self, work: Work[Result]) -> Result:
         return self._parent._run(work)
 
     def _run_in_background(self, work: Work[Any], close_soon: Callable[[], None] | None = None) -> Any:

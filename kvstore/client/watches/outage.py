@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from kvstore.api.headers.rate_limits import RATE_LIMITED, is_rate_limited
 from kvstore.errors import KvstoreError, Overloaded, Unavailable
 from kvstore.process.redaction import redact_key, redact_message
 from kvstore.process.unpatched import monotonic
 from kvstore.scheduling import timers
-
-T = TypeVar("T")
 
 WARN_AFTER_S = 2.0
 """How long a watch is disconnected before it logs a warning. An ordinary failover takes less time."""
@@ -61,7 +58,7 @@ class Outage:
             self._warning.cancel()
             self._warning = None
 
-    async def within_limit(self, attempt: Awaitable[T]) -> T:
+    async def within_limit[T](self, attempt: Awaitable[T]) -> T:
         """Await an attempt to reach the store. Raises Unavailable if the outage exceeds its limit meanwhile."""
         if self._limit_s is None or (duration_s := self.duration_s) is None:
             return await attempt

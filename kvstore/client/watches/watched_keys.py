@@ -19,7 +19,6 @@ from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -35,8 +34,6 @@ from kvstore.process.redaction import redact_key
 from kvstore.scheduling import pauses, timers
 from kvstore.storage.ballot import version_text
 from kvstore.values import Entry
-
-T = TypeVar("T")
 
 _STRONG = CallOptions("strong", ignores_policy_r=True)
 DELETED_KEYS_MAX = 100_000
@@ -273,7 +270,7 @@ class WatchedKeys:
             if (after := page.next) is None:
                 return
 
-    async def _with_retries(self, read: Callable[[], Awaitable[T]]) -> T:
+    async def _with_retries[T](self, read: Callable[[], Awaitable[T]]) -> T:
         async def attempt() -> tuple[T] | None:
             try:
                 return (await pauses.repeat_if_paused(read),)

@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from functools import partial
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 from urllib.parse import quote
 
 from asgiref.sync import sync_to_async
@@ -58,8 +58,6 @@ from kvstore.integrations.django.session_entries import (
 from kvstore.process.redaction import redact_message
 from kvstore.process.unpatched import monotonic
 
-T = TypeVar("T")
-Fallback = TypeVar("Fallback")
 Keys = Mapping[str, Any]
 """The stored keys of a call, each with the key that the application gave."""
 
@@ -142,7 +140,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         stored_key = self._stored_key(key, version)
         return bool(self._call_or(False, {stored_key: key}, lambda: self._read(self._client.exists, stored_key)))
 
-    def _read(self, read: Callable[[str], T], stored_key: str) -> T | None:
+    def _read[T](self, read: Callable[[str], T], stored_key: str) -> T | None:
         return None if self._repairer.outdated([stored_key]) else read(stored_key)
 
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
@@ -373,7 +371,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         plain._breaker = None  # noqa: SLF001
         return plain
 
-    def _call(self, keys: Keys, call: Callable[[], T], kind: CallKind) -> T:
+    def _call[T](self, keys: Keys, call: Callable[[], T], kind: CallKind) -> T:
         """Make a call, or raise Unavailable if the store counts as down."""
 
         def repair_and_call() -> T:
@@ -397,7 +395,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
                 self._repairer.remember(set_record(each) for each in keys if is_copy_of_database_session(keys[each]))
             raise
 
-    def _call_or(
+    def _call_or[Fallback, T](
         self,
         fallback: Fallback,
         keys: Keys,

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import islice
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 from weakref import WeakKeyDictionary
 
 import kvstore
@@ -27,7 +27,6 @@ from kvstore.scheduling import timers
 from kvstore.scheduling.threads import is_uwsgi_master
 from kvstore.values import Consistency
 
-T = TypeVar("T")
 CallKind = Literal["reads", "writes", "atomic updates", "deletes"]
 
 PROBE_PAUSE_S = 0.5
@@ -74,7 +73,7 @@ class CircuitBreaker:
         self._outages: dict[kvstore.Client, _Outage] = {}
         """A connection gets another client when its address changes, and the old outage then says nothing."""
 
-    def call(self, call: Callable[[], T], request: Request) -> T:
+    def call[T](self, call: Callable[[], T], request: Request) -> T:
         """Make a call. Raise Unavailable instead if the store counts as down."""
         outage = self._current_outage(request.client)
         if outage is not None and (request.needs_quorum or not outage.allows_weak_calls):

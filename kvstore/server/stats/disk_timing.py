@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from time import monotonic
-from typing import TypeVar
 
 from kvstore.cluster.link.span_recorder import COMMIT, LOAD, RecordedWait, WaitRecorder, join_keys
 from kvstore.server.file_probe import FileProbe
@@ -16,8 +15,6 @@ from kvstore.storage.engine import CorruptState, IsOnlyCopy, ScanPage, StorageBa
 from kvstore.storage.ranges import RangeBlock, RangeQuery
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
-
-T = TypeVar("T")
 
 
 class CommitTimer:
@@ -93,7 +90,7 @@ class TimedEngine(SqliteEngine):
         """Read one block of a key range, and record how long that takes."""
         return await self._timed((), super().read_range(query, as_of_commit))
 
-    async def _timed(self, keys: Sequence[bytes], read: Awaitable[T]) -> T:
+    async def _timed[T](self, keys: Sequence[bytes], read: Awaitable[T]) -> T:
         wait = self._recorder.begin(LOAD, join_keys(keys), monotonic())
         try:
             return await read

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
-from typing import Any, TypeVar, assert_never
+from typing import Any, assert_never
 
 import msgspec
 from msgspec.structs import asdict
@@ -42,8 +42,7 @@ from kvstore.values import (
     common_prefix_entry,
 )
 
-Result = TypeVar("Result")
-ResponseDecoder = Callable[[NodeResponse], Result]
+type ResponseDecoder[Result] = Callable[[NodeResponse], Result]
 """A function that converts a successful response to a result."""
 
 NOT_FOUND = 404

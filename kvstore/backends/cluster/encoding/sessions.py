@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from kvstore.api.headers.sessions import HEADER, KEY_HEADER, SessionVersions
 from kvstore.api.paths import KEYS
-from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
+from kvstore.backends.cluster.encoding.responses import ResponseDecoder
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.store import CallOptions
@@ -67,7 +67,7 @@ def _merge_response(session: SessionVersions, response: NodeResponse) -> None:
     session.merge(returned)
 
 
-def merging(session: SessionVersions, decoder: ResponseDecoder[Result]) -> ResponseDecoder[Result]:
+def merging[Result](session: SessionVersions, decoder: ResponseDecoder[Result]) -> ResponseDecoder[Result]:
     """Return a decoder that first adds the state in the response to the session."""
 
     def merge_and_decode(response: NodeResponse) -> Result:

@@ -13,13 +13,11 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.errors import KvstoreError, NoNodeReachable
 from kvstore.process.unpatched import monotonic
 from kvstore.scheduling import timers, waits
-
-T = TypeVar("T")
 
 QUIET_S = 0.2
 """A node that has responded within this time counts as alive without a probe."""
@@ -173,7 +171,7 @@ class LivenessProbe:
                 break
         return await self._problem_found_by(probe, math.inf)
 
-    async def while_responsive(
+    async def while_responsive[T](
         self,
         endpoint: str,
         work: Coroutine[Any, Any, T],

@@ -12,11 +12,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Collection
-from typing import TypeVar
 
 from kvstore.scheduling import waits
-
-T = TypeVar("T")
 
 FAR_FACTOR = 2
 """An endpoint is far if its time exceeds the nearest endpoint's time multiplied by this factor, plus FAR_MARGIN_S."""
@@ -55,7 +52,7 @@ class RoundTrips:
         self._current_s.pop(endpoint, None)
         self._previous_s.pop(endpoint, None)
 
-    async def sample(self, endpoint: str, request: Callable[[], Awaitable[T]]) -> T:
+    async def sample[T](self, endpoint: str, request: Callable[[], Awaitable[T]]) -> T:
         """Make a request and return its result. Record its duration if the result is true."""
         marker = object()
         try:

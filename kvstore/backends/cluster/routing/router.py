@@ -22,7 +22,6 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from itertools import compress
-from typing import TypeVar
 
 import msgspec
 
@@ -35,8 +34,6 @@ from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable, decode_overview, member_overviews
 from kvstore.process.unpatched import monotonic
 from kvstore.scheduling import timers, waits
-
-T = TypeVar("T")
 
 LEARN_AFTER = 10
 """The routing table is first loaded after this many requests.
@@ -283,7 +280,7 @@ class Router:
             self._weak_endpoint = None
         self._schedule_refresh(is_confirmed=round_trips.far() <= far_before)
 
-    async def _sample(self, request: Callable[[str, float], Awaitable[T]], endpoint: str) -> T:
+    async def _sample[T](self, request: Callable[[str, float], Awaitable[T]], endpoint: str) -> T:
         return await self.round_trips.sample(endpoint, partial(request, endpoint, REFRESH_TIMEOUT_S))
 
     def _update_nearest(self, responding: Collection[str]) -> None:

@@ -7,15 +7,13 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, ComparesRanges
 from kvstore.backends.engines.reads import Span
-
-T = TypeVar("T")
 
 RANGE_KEYS = 1_024
 """etcd loads all values of a range to filter it, so a prefix is examined in ranges of this many keys."""
@@ -66,7 +64,7 @@ class PrefixAtRevision:
             start = found.next
         return cells
 
-    async def request(self, read: Callable[..., Awaitable[T]], *arguments: Any, **keywords: Any) -> T:
+    async def request[T](self, read: Callable[..., Awaitable[T]], *arguments: Any, **keywords: Any) -> T:
         """Make one request, with the call's full timeout."""
         return await replace(self.call).retry_at_revision(read, *arguments, **keywords)
 

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 from kvstore.server.auth.permissions import NameRange
 
-T = TypeVar("T")
-Page = tuple[list[tuple[bytes, T]], bytes | None]
+type Page[T] = tuple[list[tuple[bytes, T]], bytes | None]
 """One page of a listing: sorted (name, item) pairs, and the name after which the next page begins, if there is one."""
 
 

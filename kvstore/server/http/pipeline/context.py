@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
@@ -45,7 +45,6 @@ _VALID_REQUEST_ID = re.compile(r"[A-Za-z0-9._:/+=@-]{1,64}", re.ASCII)
 DEADLINE_EXCEEDED = 504
 """The HTTP status of a request that did not finish before its deadline."""
 
-T = TypeVar("T")
 OnResponse = Callable[[Response], None]
 Handler = Callable[["RequestContext"], Awaitable[Response]]
 """A handler that always returns its response."""
@@ -327,7 +326,7 @@ class RequestContext:
             self.mark_received()
         return body
 
-    async def read_json(self, limit: int, parse: Callable[[bytes], T]) -> T:
+    async def read_json[T](self, limit: int, parse: Callable[[bytes], T]) -> T:
         """Read the body and return `parse(body)`. Raises Problem.
 
         The body stops counting against the memory limit at once, because the request may go on to wait for a long time.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from kvstore.errors import KvstoreError
 from kvstore.server.http.access.authorization import ProtectedRoute
@@ -13,9 +12,8 @@ from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.response import Response
 from kvstore.server.stats.key_sample import Access
 
-Context = TypeVar("Context")
-"""This is always RequestContext, which refers to its route and therefore cannot be imported here."""
-Serve = Callable[[Context], Awaitable[Response | None]]
+type Serve[Context] = Callable[[Context], Awaitable[Response | None]]
+"""`Context` is always RequestContext, which refers to its route and therefore cannot be imported here."""
 HeaderCheck = Callable[[Headers], None]
 
 

@@ -21,7 +21,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 from kvstore.api.parsers.addresses import without_user
 from kvstore.backends.cluster.nodes import Nodes
@@ -46,8 +46,6 @@ READS = (
     OperationKind.QUORUM_COUNT,
 )
 CONFLICTS = (ConditionFailed, LockHeld, LockLost)
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +142,7 @@ class WorkloadClient:
         """Return the client's keyword arguments for a write at the given consistency level."""
         return {"consistency": level, "w": None if level == "strong" else self.weak_copies}
 
-    async def call(
+    async def call[T](
         self,
         kind: OperationKind,
         key: str,
