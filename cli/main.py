@@ -3,8 +3,6 @@
 A command's module is imported only when that command runs, so that `kvstore serve` and short commands start quickly.
 """
 
-from __future__ import annotations
-
 import sys
 
 from kvstore.cli.common import signals

@@ -5,8 +5,6 @@ replace them. The components are built from the bottom layer up. Some constructo
 numbers, so changing their order changes what a simulator seed does.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Routes each request from another node, or from this node to itself, to the component that handles it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, get_args

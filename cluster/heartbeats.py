@@ -8,8 +8,6 @@ node's missing links (membership/links.py), and its weak writes that no majority
 (membership/table_lease.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container
 from functools import partial

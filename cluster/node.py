@@ -5,8 +5,6 @@ through `router` (routing.py) and, for listings, `listings`. Requests from other
 (dispatch.py). assembly.py builds the node's components.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Chooses the path that a client's request takes, from its options and the policies of its keys."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any

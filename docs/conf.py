@@ -4,8 +4,6 @@ The pages are plain Markdown, written to be read in the repository. The site's s
 repository, and its navigation comes from the table in docs/README.md. A page that it does not list fails the build.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import shutil

@@ -3,8 +3,6 @@
 Run it with `make reference`. Each page starts with a written introduction, and everything below MARKER is replaced.
 """
 
-from __future__ import annotations
-
 import inspect
 import posixpath
 import re

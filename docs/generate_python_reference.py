@@ -3,8 +3,6 @@
 Run it with `make reference`. Griffe reads the source files, because the docstrings of fields do not exist at run time.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

@@ -17,8 +17,6 @@ Start with `help(kvstore.connect)` and `help(kvstore.Client)`. The full referenc
 The marker PYTEST_DONT_REWRITE keeps pytest from warning when a program imports kvstore before it starts pytest.
 """
 
-from __future__ import annotations
-
 # Each public name is imported on first use, so that a node does not load the client. Type checkers read __init__.pyi.
 _EXPORTS_BY_MODULE = {
     "kvstore.client.connect": ("connect", "connect_async"),

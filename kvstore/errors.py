@@ -32,8 +32,6 @@ KvstoreError
     └── ReadTimedOut            too few replicas responded in time
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -65,7 +63,7 @@ class KvstoreError(Exception):
         *,
         code: str | None = None,
         status: int | None = None,
-        receipt: Receipt | None = None,
+        receipt: "Receipt | None" = None,  # noqa: UP037 - inspect.signature() would evaluate the name
         **fields: Any,
     ) -> None:
         """Create an error.

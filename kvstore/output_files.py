@@ -4,8 +4,6 @@ Any function can raise OSError. An output may go where a database may not, so it
 file system has no way to sync.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

@@ -1,7 +1,5 @@
 """The command line of all load tests and benchmarks: `python -m loadtests COMMAND`."""
 
-from __future__ import annotations
-
 import pkgutil
 import signal
 import sys

@@ -4,8 +4,6 @@ The test runs `kvstore copy --follow` from a three-node cluster to a three-membe
 exit code is 1 if the copy failed, a key differs, or an acknowledged write was lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """`python -m loadtests locust`, which is `kvstore loadtest --local` with two processes. `make loadtest` runs it."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -3,8 +3,6 @@
 All watchers connect to n1, and one client writes through n2. Each delay is measured from when the put was sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import statistics

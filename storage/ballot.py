@@ -10,8 +10,6 @@ Zero means "no ballot" and is lower than every issued ballot. The node id keeps 
 and the ballot clock (cluster/runtime/ballot_clock.py) keeps the ballots of one node distinct.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -5,8 +5,6 @@ seconds, or `inf`. SQLite syncs in C code, so the node waits just before each su
 Reads are not delayed.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ A node never deletes a file that was set aside, because it may hold the only cop
 any key if the other replicas are lost too.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ commit (tests/support/memory_engine.py). Both must pass tests/contracts/storage_
 about Paxos and writes unconditionally whatever it is given. Its asynchronous methods never block the event loop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol

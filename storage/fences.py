@@ -4,8 +4,6 @@ The only operation is a merge that takes the maximum for each lock. Merging is c
 replicas converge regardless of the order or repetition of messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 

@@ -5,8 +5,6 @@ owner does not alter that time. A database that stores its own birth time can th
 file. This does not detect a copy of a whole disk, or a file that was overwritten in place.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

@@ -3,8 +3,6 @@
 Any function can raise OSError.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Only Linux makes the file system of a path easy to look up, so it counts as unknown on other systems.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Functions that make directory entries durable. After a crash, a synced file is still lost if its entry was not."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

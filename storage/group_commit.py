@@ -9,8 +9,6 @@ transaction starts. There is therefore no delay to configure, unlike PostgreSQL'
 never delayed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping

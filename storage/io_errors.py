@@ -1,7 +1,5 @@
 """Logs the I/O errors that no caller sees, because the call is retried or can do without the result."""
 
-from __future__ import annotations
-
 import errno
 import logging
 from collections.abc import Iterator

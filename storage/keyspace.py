@@ -6,8 +6,6 @@ contiguous range of hashes.
 The module also has the rules for key prefixes that the listings of all backends share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain, count
 from zlib import crc32

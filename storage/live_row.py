@@ -1,7 +1,5 @@
 """The form in which a key with a value travels from a replica's database to a client's listing or backup."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 

@@ -3,8 +3,6 @@
 The engine keeps the finding in the node's metadata until the cluster has dealt with it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum
 from typing import NamedTuple

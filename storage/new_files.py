@@ -1,7 +1,5 @@
 """Creates private and temporary files. Any function can raise OSError."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -17,8 +17,6 @@ purges it at a different moment, so a block leaves it out as if it were already 
 The functions here work on one record at a time. sqlite/ranges computes the same results in SQL.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from operator import add, attrgetter
 

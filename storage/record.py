@@ -7,8 +7,6 @@ version, and clients see only the version.
 All types in this module are immutable, so they can be shared without copying.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

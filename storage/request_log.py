@@ -4,8 +4,6 @@ The log is part of the record, so it is chosen, stored and repaired together wit
 in cluster/protocol/writes/retries.py.
 """
 
-from __future__ import annotations
-
 from zlib import crc32
 
 import msgspec

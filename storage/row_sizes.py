@@ -1,7 +1,5 @@
 """The sizes of stored rows, from which a store's usage is added up."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The form in which a scan returns one record, including a tombstone."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.storage.record import Record

@@ -1,7 +1,5 @@
 """A temporary map from one 64-bit hash to another, whose memory does not grow with the number of entries."""
 
-from __future__ import annotations
-
 import sqlite3
 
 CACHE_KIB = 16 << 10

@@ -1,7 +1,5 @@
 """Pytest settings that apply to all tests."""
 
-from __future__ import annotations
-
 import fcntl
 import gc
 import os

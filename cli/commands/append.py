@@ -1,7 +1,5 @@
 """The `append` command, which atomically appends bytes to a value."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The `certs` command, which creates a CA and TLS certificates for users who do not have their own CA."""
 
-from __future__ import annotations
-
 import ipaddress
 import shlex
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The `consul` command, which serves Consul's key-value, session and transaction API."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

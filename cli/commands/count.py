@@ -1,7 +1,5 @@
 """The `count` command, which counts the keys with a prefix."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore.backends import prefixes, snapshots

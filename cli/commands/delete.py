@@ -1,7 +1,5 @@
 """The `delete` command, which deletes one key or all keys with a prefix."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore.cli.common.global_options import CliOptions

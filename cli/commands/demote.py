@@ -1,7 +1,5 @@
 """The command line of `kvstore demote`."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore.cli.common.global_options import CliOptions

@@ -4,8 +4,6 @@ The data of an existing cluster is tied to its members and their addresses. So t
 layout in `dev.json`, and later starts read the layout from that file.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

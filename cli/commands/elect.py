@@ -1,7 +1,5 @@
 """The `elect` command, which runs leader elections on top of locks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The `exists` command, which checks whether a key exists."""
 
-from __future__ import annotations
-
 from kvstore.backends.arguments import normalize_operation
 from kvstore.backends.store import CallOptions, Store
 from kvstore.cli.common.errors import ExitCode

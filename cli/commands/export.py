@@ -1,7 +1,5 @@
 """The `export` command, which writes keys as JSON Lines or as files in a directory."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

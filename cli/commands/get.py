@@ -1,7 +1,5 @@
 """The `get` command, which reads the value of one key."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from msgspec.structs import replace

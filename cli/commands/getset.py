@@ -1,7 +1,5 @@
 """The `getset` command, which atomically replaces a value and returns the old one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

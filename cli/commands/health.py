@@ -4,8 +4,6 @@ The command may run every few seconds on every node. So it does not load the cli
 that `status` takes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

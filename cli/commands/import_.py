@@ -1,7 +1,5 @@
 """The `import` command, which stores the records of a file or the files of a directory. `import` is a keyword."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

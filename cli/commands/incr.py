@@ -1,7 +1,5 @@
 """The `incr` command, which atomically adds to an integer value."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.cli.common.global_options import CliOptions

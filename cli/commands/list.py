@@ -1,7 +1,5 @@
 """The `list` command, which lists the keys with a prefix."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from typing import Any

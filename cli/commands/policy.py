@@ -1,7 +1,5 @@
 """The `policy` commands, which set the history, value size limit, quota and consistency of a prefix."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any

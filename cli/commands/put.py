@@ -1,7 +1,5 @@
 """The `put` command, which writes the value of one key."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The `put-back` command, which returns a stopped node to a database that it has set aside."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """The `repair` command, which runs anti-entropy repair on demand."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 

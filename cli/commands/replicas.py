@@ -1,7 +1,5 @@
 """The `replicas` command, which shows the nodes that store a key."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The `serve` command, which runs one node in the foreground. Its options are generated from the node's settings."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

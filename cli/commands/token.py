@@ -3,8 +3,6 @@
 A secret is shown only once, when its token is created or rotated. The cluster stores only the secret's hash.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Callable, Iterator, Mapping

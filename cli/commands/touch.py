@@ -1,7 +1,5 @@
 """The `touch` command, which changes the time to live of a key."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

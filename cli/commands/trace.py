@@ -1,7 +1,5 @@
 """The `trace` command, which sends one real request and draws its path through the nodes as a waterfall chart."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Iterator

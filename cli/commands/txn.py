@@ -1,7 +1,5 @@
 """The `txn` command, which runs a transaction that is given in the JSON format of POST /v1/txn."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The `vote` command, which makes a one-time decision among competing candidates."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

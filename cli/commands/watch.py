@@ -1,7 +1,5 @@
 """The `watch` command, which prints each change to the keys with a prefix, or runs a command for each change."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Opens the cluster, engine or file that the user selected, and runs a command's asynchronous work against it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext

@@ -4,8 +4,6 @@ From the exit code alone, a script can tell whether its write was certainly not 
 or failed its condition (4).
 """
 
-from __future__ import annotations
-
 from enum import IntEnum
 
 from kvstore import errors

@@ -1,7 +1,5 @@
 """The values of the options that commands share, collected from the command line and the environment."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Sequence

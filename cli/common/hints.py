@@ -3,8 +3,6 @@
 This module is imported only after a usage error, so it adds nothing to the start-up time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from difflib import get_close_matches
 

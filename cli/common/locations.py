@@ -1,7 +1,5 @@
 """Parses the store arguments of `kvstore copy`, `promote` and `demote`, and selects the credentials for each."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -5,8 +5,6 @@ An option that is declared with `option()` can also be set by an environment var
 whose forgotten variable could delete data or change what a command does.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

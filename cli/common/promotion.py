@@ -1,7 +1,5 @@
 """Promotes or demotes a store, for `kvstore promote` and `kvstore demote`."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore.cli.common import signals

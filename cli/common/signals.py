@@ -6,8 +6,6 @@ up. Outside `run()` there is nothing to clean up, so the process exits immediate
 immediately.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Awaitable, Callable, Coroutine, Iterator

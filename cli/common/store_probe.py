@@ -1,7 +1,5 @@
 """Checks the health of engines (such as etcd) and store files, which have no readiness endpoint."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

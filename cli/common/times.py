@@ -1,7 +1,5 @@
 """Parses the options that name a time in the past."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 

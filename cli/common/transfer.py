@@ -1,7 +1,5 @@
 """The options, the client setup and the final report of `import` and `export`. `rollback` shares the client setup."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Awaitable, Callable

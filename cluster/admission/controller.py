@@ -20,8 +20,6 @@ If no request finishes at all, the controller has no evidence and does nothing. 
 paused peer, which other code handles.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from math import inf

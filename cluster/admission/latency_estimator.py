@@ -9,8 +9,6 @@ The last two measurement windows give two estimates. The low estimate is the del
 high estimate is the delay that a timeout must allow for.
 """
 
-from __future__ import annotations
-
 GROUP = 64
 """Under load, about this many requests share one commit and one message, so they do not wait for each other."""
 IDLE_DECAY = 0.85

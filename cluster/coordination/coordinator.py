@@ -11,8 +11,6 @@ A request continues even if its client disconnects. Its protocol run belongs to 
 that awaits the result, so cancelling that task does not cancel anything that was sent.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

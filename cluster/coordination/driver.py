@@ -6,8 +6,6 @@ callbacks, and a reply to a finished round is ignored. One periodic timer checks
 protocol runs, so that no run needs its own timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, field

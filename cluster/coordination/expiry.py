@@ -5,8 +5,6 @@ a later read through a node with a slower clock would show the value again. So f
 commits the expiry in a read-back proposal (protocol/writes/proposer.py), and the read returns the committed record.
 """
 
-from __future__ import annotations
-
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.model.changes import ReadBack
 from kvstore.cluster.model.requests import FencingToken

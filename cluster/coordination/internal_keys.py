@@ -1,7 +1,5 @@
 """Strong reads, listings and conditional writes of internal keys, such as those of locks and histories."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from kvstore.cluster.coordination.coordinator import Coordinator

@@ -10,8 +10,6 @@ quorum, it falls back to its own protocol run (protocol/writes/proposer.py or pr
 never has to work out what went wrong.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from math import inf
 from operator import attrgetter

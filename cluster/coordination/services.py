@@ -1,7 +1,5 @@
 """Bundles the core components of a node for the features that are built on them, such as repair and transactions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass

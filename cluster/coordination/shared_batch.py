@@ -5,8 +5,6 @@ submitted at the end of the iteration. Its writes join the rounds and messages t
 start in the next iteration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

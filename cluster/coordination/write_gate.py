@@ -8,8 +8,6 @@ limit. No write waits beyond the end of the period. A gap follows. The holds tha
 during the gap begin together after it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ A sweep also stores the entry of a value that was written while history was off.
 the value, and the entries that it has pushed out would return.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Applies the policies to the writes that this node coordinates. A write with history becomes a transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import batched
 

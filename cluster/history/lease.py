@@ -13,8 +13,6 @@ The replicas of a key cannot do this check. A primary with a prepared ballot acc
 other replica, and a later read would complete that write even if all others had refused it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Set
 from math import inf
 

@@ -9,8 +9,6 @@ A node with a new data directory accepts no write at any level until it has read
 strong writes try to read it first. Reads, erasures and sweeps of history fail unless they can.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container, Iterable
 from contextlib import suppress

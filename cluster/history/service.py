@@ -1,7 +1,5 @@
 """Reads the history of keys, compares it with their state at an earlier time, and erases it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -7,8 +7,6 @@ recovery, which also expires the access tokens, because a revocation may be lost
 Any other node without a second replica keeps running for its peers, and waits in recovery/partition_recovery.py.
 """
 
-from __future__ import annotations
-
 from kvstore.cluster.identity.settings import IdentitySettings
 from kvstore.cluster.membership.directory_state import DirectoryState
 from kvstore.cluster.membership.epochs import force_change

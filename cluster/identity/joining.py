@@ -1,7 +1,5 @@
 """Lets a node that wants to join a cluster poll that cluster until it has been added as a member."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Tracks whether a running node is waiting to join a cluster, is a member, is leaving, or has been removed."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable

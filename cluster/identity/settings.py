@@ -1,7 +1,5 @@
 """The settings that determine which member of which cluster a node is."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -5,8 +5,6 @@ directories are converted into a separate cluster. A directory whose node still 
 way to another (cluster/membership/founding.py), becomes new again when the settings are corrected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A new node asks all listed members. Later it asks those that reject it and, unti
 connected to. A healthy cluster therefore sends nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from zlib import crc32

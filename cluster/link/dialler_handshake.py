@@ -1,7 +1,5 @@
 """The connecting side of the handshake between two nodes, used both to reach members and to fetch a topology."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.cluster.link.frames import FRAME_BYTES_MAX, FramedConnection, PeerProtocolError

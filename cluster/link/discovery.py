@@ -6,8 +6,6 @@ knows the cluster secret. A caller that includes its own peer address also asks 
 includes its claim (membership/founding.py) gets the member's claim in return, whichever cluster that belongs to.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from secrets import token_bytes

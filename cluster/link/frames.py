@@ -6,8 +6,6 @@ receiver works out how long the frame waited in a socket buffer. This matters be
 to a queue of old requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from struct import Struct

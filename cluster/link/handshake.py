@@ -23,8 +23,6 @@ A node refuses a peer whose protocol is below PREVIOUS_PROTOCOL. Only the listen
 so a dialler's protocol shows in its first heartbeat, or when this node dials it in turn.
 """
 
-from __future__ import annotations
-
 import codecs
 import hmac
 import json

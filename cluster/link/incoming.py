@@ -4,8 +4,6 @@ Each reply carries the number of its request. A connection that violates the pro
 logged. The node itself is not affected.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The interface through which the peer link calls the node that it runs in."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from random import Random

@@ -5,8 +5,6 @@ could not be sent gets NoReply(sent=False) and was certainly not applied. A requ
 NoReply(sent=True), and its outcome is unknown.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import NamedTuple

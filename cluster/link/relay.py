@@ -12,8 +12,6 @@ A request is never sent twice. RoutedTransport in transport.py hands requests to
 through this module while there are none. relay_handler.py has the part of the relaying member and of the target.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

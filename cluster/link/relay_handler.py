@@ -1,7 +1,5 @@
 """Passes a relayed request on to its target, or serves it if this node is the target. See relay.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial

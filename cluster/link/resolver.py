@@ -9,8 +9,6 @@ Each lookup runs in a daemon thread, at most one per name. The event loop's smal
 behind each other, and the process would have to wait for them when it exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

@@ -5,8 +5,6 @@ to client requests, because under load many requests share one message or commit
 values.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import repeat, takewhile

@@ -8,8 +8,6 @@ protocol gets its connection before the TLS handshake, so its connection limits 
 handshakes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Translates OpenSSL errors into a label for metrics and a message for people."""
 
-from __future__ import annotations
-
 import ssl
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The interface for sending requests to the nodes of the cluster, and its implementation over TCP."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress

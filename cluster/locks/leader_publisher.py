@@ -1,7 +1,5 @@
 """Reports the changes of leader that this node commits to the nodes that have observers. See observers.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable

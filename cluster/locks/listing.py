@@ -4,8 +4,6 @@ A held lock is stored on a majority of its replicas, so the indexes of any major
 unless its release has already reached one of them. Each lock that they name then gets a strong read.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ A *step* is an acquire, a release or a lease expiry. The steps of one lock run o
 were submitted. See manager.py for an overview.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import deque

@@ -17,8 +17,6 @@ Waiting causes no writes, and waiters do not poll. Each queue only rechecks its 
 was released through another node that was acting as the manager.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

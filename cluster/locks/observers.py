@@ -8,8 +8,6 @@ A report is lost if its sender or the link fails. The node therefore also rechec
 does for a lock with waiters. One recheck serves all observers of the election.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

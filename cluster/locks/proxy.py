@@ -11,8 +11,6 @@ A grant that cannot be delivered, because the client has disconnected or has alr
 released. The proxy remembers recently delivered grants, because two managers may offer the same grant.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from functools import partial

@@ -6,8 +6,6 @@ followed by a conditional write, repeated until no other write comes in between.
 only values are sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

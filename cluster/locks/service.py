@@ -4,8 +4,6 @@ Methods report failures as return values, and an exception indicates a bug. Canc
 that it has already sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Sequence

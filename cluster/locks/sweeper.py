@@ -7,8 +7,6 @@
 The sweep also builds the replica's index of held locks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress

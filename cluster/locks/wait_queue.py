@@ -6,8 +6,6 @@ waiters regularly. A waiter that has not been announced for some time is dropped
 gone.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Collection, Iterator
 from heapq import merge

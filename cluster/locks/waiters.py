@@ -4,8 +4,6 @@ A lock manager loses its queues when its node fails. Each proxy therefore announ
 lock's key, whenever the primary changes and also at regular intervals. Each waiter keeps its queue ticket.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

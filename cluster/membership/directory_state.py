@@ -9,8 +9,6 @@ uses the names of these entries. The names and values are a stored format, which
 read after a rollback.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import Enum
 

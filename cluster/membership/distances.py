@@ -1,7 +1,5 @@
 """Measures how far away each peer is, from the round trips of heartbeats. Safety never depends on the result."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from functools import partial

@@ -8,8 +8,6 @@ their quorums intersect. cluster/rebalancing/topology_register.py makes sure tha
 chosen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import assert_never
 

@@ -5,8 +5,6 @@ intervals as in Cassandra. A peer's silence is measured in multiples of the mean
 machine has longer intervals and therefore gets more time.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from kvstore.cluster.membership.topology import Topology

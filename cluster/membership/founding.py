@@ -14,8 +14,6 @@ Nodes therefore tell each other their ClusterClaim in the peer handshake, even i
 The module does no I/O. identity/survey.py collects the claims and acts on the results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

@@ -6,8 +6,6 @@ sending requests that it would reject. As with liveness, no acknowledged write d
 A sick member (sickness.py) is only slow. It rejects nothing, and comes last in every choice of nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from enum import IntFlag
 

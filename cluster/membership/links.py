@@ -1,7 +1,5 @@
 """What a node knows about the links between the members, from the replies to its heartbeats."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Detects replicas that share a machine. Members count as one machine if their peer addresses have the same host."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

@@ -11,8 +11,6 @@ node that has moved. The operator either changes the node's address (epochs.py),
 cluster, which cannot talk to the original one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from msgspec import structs

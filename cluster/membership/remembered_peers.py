@@ -20,8 +20,6 @@ therefore neither raise a false alarm nor hide what it has lost. If a newer proc
 the reply says that the peer is superseded: two processes are running on copies of one data directory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

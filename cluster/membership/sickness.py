@@ -5,8 +5,6 @@ compares a low estimate of its own delays with high estimates of the others', so
 nobody sick. The network plays no part, so a distant member is never sick. Safety does not depend on the result.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Sequence
 from enum import IntEnum

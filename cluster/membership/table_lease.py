@@ -7,8 +7,6 @@ a quorum. A change is in force once enough members have it to meet every such qu
 history/lease.py has the quorum and the length for the policies, and tokens/lease.py has those for the access tokens.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ epoch number. A request uses one topology from start to finish, and replicas als
 epoch. The quorums of any two consecutive epochs intersect, so a topology change does not disturb requests in flight.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Tells members that are up but reject writes from members that cannot be reached, because the remedies differ."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable
 

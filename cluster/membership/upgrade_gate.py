@@ -12,8 +12,6 @@ must not depend on all nodes having the same answer. A request that passed the g
 older process, and gets NoReply(sent=False) (see link/frames.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import msgspec

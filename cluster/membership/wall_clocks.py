@@ -9,8 +9,6 @@ anyway. A peer's wall clock is stored relative to this node's monotonic clock, s
 clock shows at once in the offsets to all peers.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum

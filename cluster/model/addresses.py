@@ -1,7 +1,5 @@
 """The network addresses of nodes. kvstore/api/parsers/addresses.py parses them."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 

@@ -6,8 +6,6 @@ result. Changes are sent between nodes, so each change is a struct with a pure m
 `base` is the key's current record. Each change also has a `request_id`, which is None unless it is a retry-safe write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

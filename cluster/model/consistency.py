@@ -4,8 +4,6 @@ This module only computes quorum sizes. R + W > N alone does not make a store li
 explains what each level guarantees. N is the replication factor, or the number of members if that is smaller.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 

@@ -1,7 +1,5 @@
 """Finds the consistency settings that apply to keys, and says how many replicas they demand."""
 
-from __future__ import annotations
-
 from os.path import commonprefix
 from typing import NamedTuple
 

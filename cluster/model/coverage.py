@@ -1,7 +1,5 @@
 """When the changes of a key were recorded, and under which limits. It follows from the past and present policies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise
 

@@ -6,8 +6,6 @@ list merges entries into a common prefix, so it can overstate what was erased, b
 Backups and copies leave the list out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Finds where a list of the changes under a prefix may be incomplete. Timeline.gaps_since() does that for one key."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 from kvstore.cluster.model.coverage import FOREVER

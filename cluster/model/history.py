@@ -9,8 +9,6 @@ deletes afterwards. timeline.py reads a history.
 A stored head can lack any field that has a default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """The estimated use of keys and prefixes, as a member reports it to the node that serves `GET /v1/stats/keys`."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -9,8 +9,6 @@ committed. Replicas treat an intent like any other value, so repair and rebalanc
 in this module is safe to propose twice, and after any delay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec import Raw, Struct, msgpack

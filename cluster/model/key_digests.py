@@ -8,8 +8,6 @@ Keys are hashed without the prefix, so that a namespace changes nothing. Clients
 exchange these hashes, so their definition must not change.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection, Iterable, Sequence
 from functools import reduce

@@ -1,7 +1,5 @@
 """A set of keys that consists of ranges, such as the parts of a prefix that an access token may read."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable
 

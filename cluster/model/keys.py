@@ -1,7 +1,5 @@
 """The size limit for keys, and the key prefix that the cluster reserves for its own data."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

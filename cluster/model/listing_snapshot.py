@@ -1,7 +1,5 @@
 """The reference to the snapshot of a listing, which a client passes from one page to the next."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ An operation runs alone or inside a transaction. Its result depends only on the 
 backend and the etcd backend all evaluate operations with the pure functions of this module.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Literal, assert_never

@@ -3,8 +3,6 @@
 WaitingChange, Base and RetiredRuns are stored formats.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 

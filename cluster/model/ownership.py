@@ -3,8 +3,6 @@
 kvstore/tools/consul/store defines these formats.
 """
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 

@@ -9,8 +9,6 @@ needs agreement anyway, so it starts from the current placement and counts repli
 most loaded nodes to the least loaded ones. Balancing also arranges the replicas in groups (replica_groups.py).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter, OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

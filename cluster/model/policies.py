@@ -1,7 +1,5 @@
 """Policies, which turn on history, limit the size of values, set a quota or choose the consistency for a prefix."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from operator import attrgetter
 from typing import Any

@@ -4,8 +4,6 @@ A request names the values that it gives, and the end of the settings that it re
 setting that it merely leaves out, nor the value of a shorter prefix that takes the place of a removed setting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """Finds the policies whose `r` and `w` mean something else with another number of replicas."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvstore.cluster.model.consistency_policies import replica_count, replicas_required

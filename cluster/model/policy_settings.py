@@ -4,8 +4,6 @@ A new setting needs a row here, and a field in the structs and client methods th
 tests/contracts/test_policy_settings.py names any that lacks it.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

@@ -3,8 +3,6 @@
 These structs are encoded with their field names, between nodes and in JSON, so the names must not change.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from kvstore.cluster.model.usage import Amount

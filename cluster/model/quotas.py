@@ -1,7 +1,5 @@
 """What keys and their histories count toward a quota, and which writes it refuses, in a cluster and in a file."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ Writes share messages and disk commits only if they have the same replicas. Few 
 likely that simultaneous failures hit a majority of one (Cidon et al., "Copysets", 2013).
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise

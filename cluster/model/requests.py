@@ -23,8 +23,6 @@ outcome is the only evidence of whether the write was applied:
     └── InvalidFence          Fenced reads only. The lock never granted that token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import Literal

@@ -1,7 +1,5 @@
 """The outcome of asking to roll one key back to a version, which the command, the client and the console all follow."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from kvstore.cluster.model import ownership

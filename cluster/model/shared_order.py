@@ -4,8 +4,6 @@ A primary's writes share messages and disk commits, so one primary needs far few
 stored. Every node computes it from the placement, so changing this function needs a new peer protocol.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 They are separate from the nodes' code, which a command would take a tenth of a second to import.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

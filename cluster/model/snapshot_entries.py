@@ -1,7 +1,5 @@
 """The stored formats of one key in a snapshot, and of the marker that says that a backup was restored."""
 
-from __future__ import annotations
-
 from msgspec import UNSET, Struct, UnsetType, msgpack
 from msgspec.structs import replace
 

@@ -4,8 +4,6 @@ These structs are encoded with their field names, both between nodes and in `GET
 change.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -4,8 +4,6 @@ The state at a time is known if the next change found the very version of that t
 if every change was recorded from the entry up to that time, or from that time up to the next change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise, takewhile
 from typing import Literal, NamedTuple

@@ -3,8 +3,6 @@
 A row counts with the length of its key plus the length of its value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

@@ -11,8 +11,6 @@ value is lowered whenever a write may have used an earlier time:
   metadata that changes when a node coordinates or replicates writes, and is discarded if that no longer matches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from zlib import crc32
 

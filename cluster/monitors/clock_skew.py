@@ -12,8 +12,6 @@ earlier clock, because the later one could delete live values. A clock that is b
 agreed does not count, because it would bring expired values back. See agreed_time.py.
 """
 
-from __future__ import annotations
-
 from statistics import median
 
 import structlog

@@ -7,8 +7,6 @@ watermarks. Other writes go through the other replicas in the meantime. The spac
 file system at once, so deleting keys is a way out of a full disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Words the message about a full disk, whose advice depends on what takes the space."""
 
-from __future__ import annotations
-
 import math
 
 from kvstore.storage.disk_usage import DiskUsage, mebibytes

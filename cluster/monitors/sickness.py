@@ -5,8 +5,6 @@ the delay, and the rest is a stall. A commit is charged only with the timer's pl
 a busy event loop looks like a slow disk. membership/sickness.py has the rules for the verdict.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import cycle

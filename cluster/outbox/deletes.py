@@ -4,8 +4,6 @@ A strong delete waits for their delivery. A weak delete must work without a majo
 its tombstone is stored. If it fails, they stay in the outbox.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

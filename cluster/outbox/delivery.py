@@ -10,8 +10,6 @@ If the marker of an earlier process is absent, sweeper.py may have deleted it, a
 A change that is dropped stays in the outbox until the markers have passed it, because a session may wait for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence

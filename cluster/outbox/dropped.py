@@ -1,7 +1,5 @@
 """Counts and logs the acknowledged changes that are not applied."""
 
-from __future__ import annotations
-
 import structlog
 
 from kvstore.cluster.model.outbox import WaitingChange

@@ -4,8 +4,6 @@ A key in the outbox gets a read of its own. A weak read returns its estimate, an
 A key with a minimum version gets such a read too, because the replica that is listed may lack it.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterator, Sequence
 from functools import partial

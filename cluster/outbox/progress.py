@@ -5,8 +5,6 @@ last change in the *progress marker* of that node and partition. The marker is a
 that node is down.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

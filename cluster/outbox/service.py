@@ -1,7 +1,5 @@
 """Takes weak increments and appends into the outbox, and adds the waiting ones to weak reads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Holds a node's waiting changes in memory and in its node metadata."""
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, insort
 from collections import OrderedDict, defaultdict

@@ -5,8 +5,6 @@ disk. An old copy of a data directory may still have some, so the run is added t
 deleted. Time only decides when a run is considered.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters

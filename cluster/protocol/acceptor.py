@@ -35,8 +35,6 @@ This acceptor adds six rules to the textbook:
 The functions here are pure: they take a state and return a new one.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cluster.protocol.messages.replication import (

@@ -6,8 +6,6 @@ and votes are small and are overwritten in place, so they need almost no space. 
 does need space, so an operator must be able to erase a history and to remove a policy.
 """
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack

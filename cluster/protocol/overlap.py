@@ -11,8 +11,6 @@ value may have the higher ballot because it was proposed again or got a new TTL.
 3. A read compares each weak write in the replies with its result by version, as a merge would (reader.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvstore.cluster.model.changes import Merge

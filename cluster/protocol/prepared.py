@@ -17,8 +17,6 @@ write must have been hidden from the primary, on a minority of the replicas. Bal
 whenever such a write may exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import islice, takewhile
 from math import inf

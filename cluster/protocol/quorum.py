@@ -9,8 +9,6 @@ Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014, section 
 VoteCounter, which is either `len` or a JointVotes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from enum import Enum

@@ -15,8 +15,6 @@ A majority can agree on a record that lacks an acknowledged weak write (overlap.
 only if R replicas have shown nothing newer. Otherwise it takes step 4, and then merges a write that is still missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial

@@ -8,8 +8,6 @@ the result back into the generator:
     Propose       Send a change to the key's primary, which proposes it with Paxos. The result is the outcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import final
 

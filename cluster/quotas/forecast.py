@@ -1,7 +1,5 @@
 """Predicts how much a request adds to the usage of quotas, from the current state of its keys."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

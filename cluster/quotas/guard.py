@@ -3,8 +3,6 @@
 Replicas never refuse a write because of a quota, so hints, repairs, restores and the outbox's deliveries always pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from math import inf

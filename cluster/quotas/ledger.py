@@ -9,8 +9,6 @@ A weak write that cannot be delivered is *stranded*. No tally can include it, so
 waits for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Counts what this node's replica holds under each quota: once from its rows, and then from its writes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 Any member can run these commands. Their results and errors are defined in outcomes.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress

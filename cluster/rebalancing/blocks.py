@@ -1,7 +1,5 @@
 """Pure functions that compare the replicas' rows in one block of a partition, and decide how each key is copied."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ Every release computes a cluster's first placement by itself, so that placement 
 change, which nodes of every release follow, then arranges the replicas in groups while there is nothing to move.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
 

@@ -5,8 +5,6 @@ The HTTP API and the CLI need only this module and membership/steps.py.
 The field names of the structs appear in JSON responses, so they must not change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Serves a replica's partitions to the nodes that copy them, and deletes the partitions that have moved away."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import assert_never

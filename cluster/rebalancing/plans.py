@@ -1,7 +1,5 @@
 """Pure functions that describe what a membership change would do and what it risks, for review before a commit."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Pure functions that decide from the members' reports whether a membership change can enter its next phase."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 
 from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag

@@ -5,8 +5,6 @@ members for their progress, and proposes the next phase when nothing blocks it. 
 members takes over. Two nodes that drive at once do no harm.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -15,8 +15,6 @@ never saw it could later overrule. Every replica that gives up the partition mus
 down, because a weak write may exist on one replica only.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable
 from contextlib import nullcontext

@@ -8,8 +8,6 @@ The limits for a busy node apply in proportion to its load (runtime/traffic.py).
 example, the steps are ten times as large and ten times as many rows may move per second.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

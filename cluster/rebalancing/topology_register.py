@@ -9,8 +9,6 @@ A member that has lost state has also lost its votes in this register. It recove
 votes again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -16,8 +16,6 @@ first report of each member since then bounds the ballots that this member had i
 This module does no I/O, and tests/simulation/protocol runs it unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvstore.cluster.runtime.ballot_clock import LEAD_MS_MAX, RESERVE_MS

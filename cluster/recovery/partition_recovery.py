@@ -18,8 +18,6 @@ check takes part as if it had lost state, because the members that could have ve
 partition without another replica waits for such a forced recovery too, and then keeps what is left of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Collection, Mapping

@@ -9,8 +9,6 @@ older. For each key there are three cases:
 - No source holds the key. Either its tombstone was purged, as the GC watermark shows, or it was never chosen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -9,8 +9,6 @@ after a restart. A row with a corrupt key or index entry has to be removed by it
 to have existed, so the key is first stored in the node metadata.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -5,8 +5,6 @@ use only the other replicas, and need enough of them to intersect every majority
 of. They also use a ballot above every ballot that this replica can have replied to.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from functools import partial

@@ -6,8 +6,6 @@ all rows finds both kinds of corruption. Each sweep then compares the rows with 
 Until the first sweep has ended, requests check the rows that they need (replica/leaf_trust.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Serves the requests that a healthy replica receives from a peer that is recovering from state loss."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import structlog

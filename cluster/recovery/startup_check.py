@@ -13,8 +13,6 @@ has started as the same member, if its rows do not match its hash trees, or if a
 determined.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from enum import Enum, IntEnum
 from itertools import chain

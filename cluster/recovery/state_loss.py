@@ -23,8 +23,6 @@ directory is lost and those members were cut off from it from the start. With fi
 was down while those members lost their data directories one after another.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -17,8 +17,6 @@ permission to purge, because it is then unknown what was accepted in between.
 This module does no I/O, and the caller passes in the time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

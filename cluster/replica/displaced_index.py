@@ -4,8 +4,6 @@ The index has the newest deferred or displaced write of each key. An entry is re
 (coordination/weak_writing/displaced_writes.py), so the limit of the hint storage bounds the index too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from heapq import nlargest, nsmallest
 

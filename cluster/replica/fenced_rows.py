@@ -1,7 +1,5 @@
 """Selects the dead rows with fencing tokens for a purge. The collector and all replicas must select the same ones."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.locks.forgetting import RETENTION_MS
 from kvstore.cluster.protocol.messages.repair import RetiredFences
 from kvstore.cluster.runtime.ballot_clock import BALLOT_MS_SHIFT

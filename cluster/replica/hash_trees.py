@@ -10,8 +10,6 @@ An entry is (key, accepted ballot, fencing tokens). One ballot never has two val
 different fencing tokens into it (protocol/acceptor.py). Promises are not compared.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """An index in memory of the locks that are held, so that listing them does not read the free ones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from heapq import nsmallest

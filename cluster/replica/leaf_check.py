@@ -5,8 +5,6 @@ difference either, because it compares the stored leaves. A leaf is committed to
 does not match them means that the replica has lost state.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -11,8 +11,6 @@ A confirmed leaf may vote in a quorum with another replica. Whatever relies on t
 checked leaf: a read of one replica, a recovery, a partition transfer, and the purge of the other replicas' tombstones.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable

@@ -7,8 +7,6 @@ background, in batches: the keys that are requested before a load starts are all
 Every vote comes from the cache, so a key enters it only once its hash tree leaf is confirmed (leaf_trust.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -2,8 +2,6 @@
 it.
 """
 
-from __future__ import annotations
-
 from kvstore.cluster.protocol.messages.repair import RetiredFences
 from kvstore.cluster.replica.hash_trees import digest
 from kvstore.cluster.replica.loading import RecordLoader

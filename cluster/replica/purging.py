@@ -5,8 +5,6 @@ purges that are requested at about the same time therefore run as one group, whi
 page is then written once for the group instead of once for each partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

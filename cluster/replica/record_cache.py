@@ -6,8 +6,6 @@ a cache hit only sets a flag in the entry that is being read anyway. Keeping an 
 distant memory locations on each hit.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 

@@ -6,8 +6,6 @@ because a value that is only in memory is lost in a power failure. A key that is
 requests for it wait in arrival order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from operator import attrgetter

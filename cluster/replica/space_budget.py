@@ -5,8 +5,6 @@ If those values then fill the write-ahead log, no space is left for the checkpoi
 cannot commit. So each value is charged before it is queued, and stays charged until its commit shows in the free space.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from math import inf
 

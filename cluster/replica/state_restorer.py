@@ -4,8 +4,6 @@ These writes bypass the acceptor's rules. That is safe because the replica rejec
 time: either their partition is recovering, or the keys are marked as corrupt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 

@@ -3,8 +3,6 @@
 The cache is always at least as new as the disk: a state stays cached until the commit that stores it has finished.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial

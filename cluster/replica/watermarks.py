@@ -8,8 +8,6 @@ one of them is raised. Both only rise for as long as this node holds the partiti
 the same transaction as the changes that depend on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from kvstore.storage.ballot import NONE

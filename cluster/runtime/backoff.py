@@ -4,8 +4,6 @@
 random: callers that failed at the same moment should not all retry at the same moment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

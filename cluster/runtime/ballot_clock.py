@@ -16,8 +16,6 @@ The physical time also decides which values have expired. A listing that has ski
 the other nodes catch up with their expiry times (`catch_up`), so that a slower clock does not show those values again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

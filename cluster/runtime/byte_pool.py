@@ -1,7 +1,5 @@
 """Limits the memory that concurrent operations use, with a semaphore that counts bytes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The interface through which code reads the time. The clock is injected, so that the simulator can control time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Protocol

@@ -1,7 +1,5 @@
 """A clock with an adjustable error, for tests that inject clock skew into real node processes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

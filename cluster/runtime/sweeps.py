@@ -1,7 +1,5 @@
 """Schedules the background work that removes data by its age."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -4,8 +4,6 @@ The event loop holds only weak references to tasks, and a task that is never awa
 task is started through a Tasks object, which keeps a reference, logs a failure and cancels the task at shutdown.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial

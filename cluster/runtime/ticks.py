@@ -1,7 +1,5 @@
 """Runs the work that a node has collected during one event loop iteration (a tick)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import cached_property

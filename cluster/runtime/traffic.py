@@ -1,7 +1,5 @@
 """Measures how busy clients keep this node, so that background work can slow down in proportion."""
 
-from __future__ import annotations
-
 from kvstore.cluster.runtime.clock import Clock
 
 BUSY_KEYS_PER_S = 400

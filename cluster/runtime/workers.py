@@ -1,7 +1,5 @@
 """Works through many items in batches or with limited concurrency, and runs blocking calls in threads."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future

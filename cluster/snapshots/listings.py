@@ -12,8 +12,6 @@ The moment of the listing lies between the last mark that counts and the first s
 docs/design/protocol.md#snapshot-listings.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager

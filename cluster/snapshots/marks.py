@@ -6,8 +6,6 @@ snapshot and has no vote in the listing. Nothing pauses. The preimages go to an 
 with the snapshot.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

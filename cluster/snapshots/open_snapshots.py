@@ -4,8 +4,6 @@ A *preimage* is the record that a key had when the snapshot was taken. The repli
 change. A page of the snapshot is a scan of the current data, with each changed record replaced by its preimage.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A replica's side of a backup: it pauses commits briefly, and then preserves old records by copy-on-write."""
 
-from __future__ import annotations
-
 import asyncio
 from tempfile import SpooledTemporaryFile
 

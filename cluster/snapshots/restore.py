@@ -7,8 +7,6 @@ a client may hold.
 From the first part until the last, every node rejects requests for data (restore_status.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence

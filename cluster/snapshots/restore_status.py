@@ -5,8 +5,6 @@ it for every request, and even without a quorum. Each node therefore stores the 
 data directory, and sends it with every heartbeat. A node learns of a restore from any reachable peer that knows of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import structlog

@@ -9,8 +9,6 @@ part, because a backup includes a weak write that only one of them has. If a dig
 its records for that page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 

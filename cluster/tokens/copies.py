@@ -3,8 +3,6 @@
 A node stores one copy, which is as large as the table. It stores none in a cluster whose table survives any minority.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

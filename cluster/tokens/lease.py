@@ -12,8 +12,6 @@ acknowledged change from it:
   to a release before 0.7.0, which acknowledged changes without telling the members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Set
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The register through which operators read and change the token table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged, Register, RegisterFunction, RegisterResult

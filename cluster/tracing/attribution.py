@@ -5,8 +5,6 @@ critical path is therefore found by walking backwards from the response. The wai
 the one that the response waited for. The wait that ended last before that one began comes next, and so on.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import pairwise, takewhile

@@ -4,8 +4,6 @@ Every duration is measured on a single clock. The network time of a message is i
 receiver spent on it. Only the split of that time between the two directions is a guess: half each.
 """
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

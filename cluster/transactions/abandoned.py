@@ -1,7 +1,5 @@
 """Unlocks the keys of transactions whose coordinator has failed or is too slow."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container
 from math import inf

@@ -1,7 +1,5 @@
 """Runs each attempt that this node coordinates, from its first lock until its transaction record may expire."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence, Set
 from functools import partial

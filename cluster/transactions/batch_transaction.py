@@ -7,8 +7,6 @@ The attempt also locks the idempotency record of each member, which must be abse
 it. A retry therefore finds the same record as if its transaction had run alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace

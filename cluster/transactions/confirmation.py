@@ -7,8 +7,6 @@ This node reads its own replica, and asks the other replicas with digest reads, 
 of one event loop iteration share those requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Set
 

@@ -10,8 +10,6 @@ record is new if its name contains the time at which the request was created, an
 A retry of the request at another node prepares as usual, and so does a node that aborts an attempt.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from kvstore.cluster.coordination.services import NodeServices

@@ -8,8 +8,6 @@ transaction.
 This module does no I/O, so the tests in tests/simulation/protocol run it unchanged. group_runner.py forms the groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from kvstore.cluster.model.intents import CommitOrAbort, TxnApplied, TxnAttempt, TxnOutcome

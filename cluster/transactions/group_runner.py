@@ -3,8 +3,6 @@
 No transaction waits for a group to form. These choices affect only speed and availability.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

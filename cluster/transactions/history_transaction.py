@@ -8,8 +8,6 @@ All entries get one time, which is chosen once all keys are locked. Any time the
 or after it, and two transactions with a common key have their times in the order of their commits.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """The request and result types of transactions. Results shared with plain writes are in cluster/model/requests.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
 

@@ -6,8 +6,6 @@ attempt that holds the *priority lock*. Any other attempt that already holds key
 (cluster/coordination/writing/intent_waiters.py), so there is no deadlock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Set
 from contextlib import contextmanager
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Runs the transactions that this node coordinates: it checks them, groups them, and retries after conflicts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence, Set
 from functools import partial

@@ -1,7 +1,5 @@
 """Carries out the steps of a transaction attempt: it sends each write to its key's primary, and runs each read."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

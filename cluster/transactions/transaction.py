@@ -31,8 +31,6 @@ its attempts, including client retries, can store the outcome. Transactions with
 (group.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
 from math import inf
 from typing import Protocol

@@ -4,8 +4,6 @@ A transaction starts at once if no other one here writes its keys. Otherwise it 
 ends form the next batch (batch_transaction.py). The queue affects only speed, because every run still locks its keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence, Set

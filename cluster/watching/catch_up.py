@@ -1,7 +1,5 @@
 """Finds the keys that may have changed since an event id, so that a client can resume its watch on any node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 

@@ -4,8 +4,6 @@ The log is kept even while there are no watches, because a client may resume one
 entry, and no message or timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

@@ -10,8 +10,6 @@ found by a scan of the prefix, and a member counts only while its log has had no
 not have gained a partition either, because the records that are moved to a member do not enter its log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ before the tombstone that replaces it when it expires. A record that is proposed
 provisional record with which a transaction locks a key, has the rank of the record that it replaces.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from typing import Literal, NamedTuple, Protocol

@@ -5,8 +5,6 @@ the expiries of the next minute are kept in memory. They come from new log entri
 replicas' disks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Iterable, Sequence

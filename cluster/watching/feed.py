@@ -6,8 +6,6 @@ that has locked the key. If no newer write is committed soon, a strong read dete
 never advances past a pending entry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable

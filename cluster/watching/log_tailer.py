@@ -5,8 +5,6 @@ log has a gap if its node restarted or recovered lost records, or if it dropped 
 log is tailed from its end. It is relied on again once the other logs have been read past the gap.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

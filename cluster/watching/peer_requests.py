@@ -1,7 +1,5 @@
 """The requests that a node makes on behalf of its watch subscribers: messages to members, and strong reads of keys."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 

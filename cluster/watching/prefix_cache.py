@@ -4,8 +4,6 @@ The cache works like a mirror: it starts a watch, lists the prefix, and keeps th
 progress request, it is therefore as good as a strong listing. It exists only while mirrors are reconnecting.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import count

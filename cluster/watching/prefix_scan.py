@@ -5,8 +5,6 @@ expired value. Nearly all keys are, and their ballots show it. The records, whic
 are fetched only for the other keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import dataclass

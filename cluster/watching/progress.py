@@ -8,8 +8,6 @@ from its watch cache in a similar way (KEP-2340).
 One round of reads serves all the requests that arrived before it began.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The entry point for watches on a node: starts and resumes watches, and serves the change log to peers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The index from watched key prefixes to their subscribers on one node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

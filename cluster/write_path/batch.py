@@ -4,8 +4,6 @@ A ChangeBatch holds what the writes of one request have in common. A single writ
 one write of a batch while that write is queued or being proposed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any

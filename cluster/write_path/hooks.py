@@ -4,8 +4,6 @@ The coordinator, the primary and the replica call these hooks, and do not know t
 its callback when it begins to need it, and removes it afterwards. A feature that is not in use therefore runs no code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 

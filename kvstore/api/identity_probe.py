@@ -1,7 +1,5 @@
 """Asks an HTTP address which node runs there, before a forced recovery gives up a member."""
 
-from __future__ import annotations
-
 import ssl
 
 from kvstore.api.headers.node_identity import IDENTIFY, Identity

@@ -3,8 +3,6 @@
 The pytest plugin sets `state` and writes the state file. The client, the command line and the adapters only read them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import suppress

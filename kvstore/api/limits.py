@@ -3,8 +3,6 @@
 The limits on keys, lock names and leases are in cluster/model.
 """
 
-from __future__ import annotations
-
 VALUE_BYTES_MAX = 1 << 20
 """The default size limit of a value. A node's `--value-bytes-max` setting overrides it."""
 VALUE_BYTES_CEILING = 16 << 20

@@ -5,8 +5,6 @@ applies an action of cluster/model/operations.py, such as `AddAction`. A row con
 steps to add an operation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 

@@ -4,8 +4,6 @@ A path that ends with a slash is followed by a key, or by the name of a lock, a 
 atomic operations are in operations.py.
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from urllib.parse import quote
 

@@ -5,8 +5,6 @@ caller meant: `bytes(5)`, for example, is five NUL bytes. Limits such as the len
 backend. A parameter called `name` is the argument's name, for the error message.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import operator

@@ -1,7 +1,5 @@
 """The interface through which `kvstore copy` reaches its own data in a store (see kvstore/api/bodies/copy_state.py)."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ they change. While the files are unusable, for example a new certificate beside 
 in use.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import ssl

@@ -1,7 +1,5 @@
 """Lets a reader that has an earlier copy of a prefix fetch only what has changed, instead of listing the prefix."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Awaitable, Callable, Mapping, Sequence
 from operator import attrgetter
 from typing import NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """The events that a watch delivers to the application, and the batches in which a backend reports them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 

@@ -5,8 +5,6 @@ accept the recent tokens of a lock, and every older token if there are exactly R
 has retired any token, its locks keep a shorter list.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kvstore.cluster.model.locks import forgetting

@@ -1,7 +1,5 @@
 """Splits a batch that a store rejects as too large into halves, until the parts fit."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from kvstore.backends.store import BatchResults

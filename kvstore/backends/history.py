@@ -1,7 +1,5 @@
 """The optional interface through which a backend offers the history of keys, and the policies that turn it on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Protocol
 

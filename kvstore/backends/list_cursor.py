@@ -1,7 +1,5 @@
 """Tracks the position of a listing in the key space, for the backends that list keys in the client's own process."""
 
-from __future__ import annotations
-
 from kvstore.backends.local_ops import validate_page_bounds
 from kvstore.backends.store import PLAIN_LISTING, ListOptions
 from kvstore.storage.keyspace import common_prefix, end_of_prefix

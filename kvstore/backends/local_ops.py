@@ -5,8 +5,6 @@ that the cluster uses (cluster/model/operations.py), so conditions and fencing t
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, assert_never
 

@@ -1,7 +1,5 @@
 """The base class of the file and the engine backends, which evaluate operations in the client's own process."""
 
-from __future__ import annotations
-
 import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Declares and reads the members that only some stores have."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol, cast
 

@@ -5,8 +5,6 @@ an outage, because a cluster and etcd both restart all leases when they recover.
 release the lock until the store responds, however long that takes (see scheduling/cleanups.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from kvstore.api.failures.outages import WRITE_OUTAGES

@@ -1,7 +1,5 @@
 """Counts or deletes all keys with a prefix, one page at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from hashlib import sha256

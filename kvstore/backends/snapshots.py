@@ -1,7 +1,5 @@
 """Reads a range of keys as it was at one moment, and starts again if the store loses that moment."""
 
-from __future__ import annotations
-
 import math
 import random
 import sys

@@ -1,7 +1,5 @@
 """Lets a job of many requests, such as a prefix delete, outlast failures for as long as it makes progress."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable

@@ -8,8 +8,6 @@ Everything that is the same for all backends is written once on top of this inte
 includes self-renewing lock objects, value comparison, iteration over listings, and the synchronous client.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 

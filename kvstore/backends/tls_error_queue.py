@@ -5,8 +5,6 @@ that queue. Any TLS read in the thread that has to wait for data then raises thi
 https://github.com/python/cpython/issues/148594.
 """
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from typing import Any

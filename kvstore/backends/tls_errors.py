@@ -1,7 +1,5 @@
 """Turns a failed TLS handshake into an error message that says what is wrong and how to fix it."""
 
-from __future__ import annotations
-
 import ssl
 
 from kvstore.api.failures.connection_problems import CERTIFICATE

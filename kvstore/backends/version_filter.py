@@ -5,8 +5,6 @@ hides a value that the caller already has. On these backends, a read with a mini
 consistent. Its result can therefore be too old only if the store was restored to an earlier state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 
 from kvstore import values

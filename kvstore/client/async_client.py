@@ -3,8 +3,6 @@
 sync/client.py offers the same methods without `await` and shows the same docstrings, so they must suit both clients.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import weakref

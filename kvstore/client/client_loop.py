@@ -4,8 +4,6 @@ Each object that needs closing has two methods for it. The public coroutine wait
 on any thread and never waits: it ends the object's background work, and leaves the requests to the client's loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

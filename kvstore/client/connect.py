@@ -1,7 +1,5 @@
 """The functions that create a client from an address."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

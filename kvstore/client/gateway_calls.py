@@ -1,7 +1,5 @@
 """Calls for the Consul gateway that treat a rate limit or a quota differently from the client's public methods."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.backends.arguments import normalize_comparison, normalize_operation

@@ -3,8 +3,6 @@
 The guarantees are described in docs/guides/local-file.md.
 """
 
-from __future__ import annotations
-
 import os
 
 from kvstore.backends.arguments import to_seconds

@@ -4,8 +4,6 @@ Every write after the first is conditional on the version of the previous one. A
 deletes the key of a successor that has registered under the same name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

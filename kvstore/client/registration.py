@@ -3,8 +3,6 @@
 A registration writes its key with a TTL, and writes it again before it expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

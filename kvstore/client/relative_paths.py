@@ -1,7 +1,5 @@
 """Makes the paths in a client's settings absolute, for settings that may be used in another working directory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The asynchronous session. The versions that a session tracks are kept in kvstore/api/headers/sessions.py."""
 
-from __future__ import annotations
-
 from kvstore.api.headers.sessions import NEW, SessionVersions
 from kvstore.backends.arguments import optional, to_text
 from kvstore.backends.store import StoreOpener

@@ -7,8 +7,6 @@
 Each backend is imported only when it is needed, so that a program does not load both SQLite and the HTTP client.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """The connection of the Django and rate limit adapters to their store."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from typing import Any

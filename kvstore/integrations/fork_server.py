@@ -4,8 +4,6 @@ The fork server starts once, and its workers get the environment of that moment.
 and its private one waits for all workers, including those of a pool that outlives a test.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Switches the environment of a pytest process between the user's settings and a temporary store."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import shutil

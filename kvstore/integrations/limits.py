@@ -6,8 +6,6 @@ together never admit more hits than the limit allows. With `counters=weak`, a fi
 and needs no quorum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import operator

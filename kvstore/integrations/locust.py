@@ -1,7 +1,5 @@
 """A Locust user whose `client` is the synchronous kvstore client. See examples/locustfile.py for a scenario."""
 
-from __future__ import annotations
-
 from kvstore.process.redaction import redact_message
 
 try:  # Locust comes first, because it monkey-patches the standard library.

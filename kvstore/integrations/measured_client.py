@@ -5,8 +5,6 @@ makes internally stay on that object, and so are not reported. Every public meth
 lists it, which includes methods that the client gains later.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager, suppress

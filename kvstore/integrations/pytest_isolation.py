@@ -4,8 +4,6 @@ pytest_plugin.py loads this module and registers the hooks once it finds that a 
 old-style wrappers, because pytest 7 can run with a version of pluggy that has no others.
 """
 
-from __future__ import annotations
-
 import atexit
 import sys
 from collections.abc import Iterator

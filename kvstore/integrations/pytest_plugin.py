@@ -5,8 +5,6 @@ installed, whatever the version of pytest. The hooks here therefore only observe
 pytest 7 already had, and the rest of kvstore is imported only when a project uses a fixture.
 """
 
-from __future__ import annotations
-
 import atexit
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, nullcontext

@@ -3,8 +3,6 @@
 The values are stored as JSON, so the names of their fields must not change.
 """
 
-from __future__ import annotations
-
 import math
 
 import msgspec

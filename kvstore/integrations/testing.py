@@ -4,8 +4,6 @@ The fixtures in pytest_plugin.py yield these objects. The classes do not need py
 and in fixtures of a wider scope. They ignore all KVSTORE_* environment variables.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import ExitStack

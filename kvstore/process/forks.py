@@ -15,8 +15,6 @@ A child inherits every object and greenlet, but only the thread that forked. The
 7. An inherited lease, stream or call reports that it does not work in the child, and its use raises an error.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

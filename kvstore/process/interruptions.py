@@ -1,7 +1,5 @@
 """Keeps code that handles OSError from swallowing an application's time limit."""
 
-from __future__ import annotations
-
 
 def raise_if_interruption(error: BaseException) -> None:
     """Raise the error again if it is a TimeoutError that a signal handler raised.

@@ -1,7 +1,5 @@
 """Passes the objects that a client has created to other processes, or explains what to pass instead."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from types import MethodType

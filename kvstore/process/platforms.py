@@ -1,7 +1,5 @@
 """Distinguishes Windows from the POSIX systems (Linux and macOS) that can run a node."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -5,8 +5,6 @@ common prefix still begin alike, and a reader who lacks the hash's key cannot te
 keys that they mention, so a logged message ends before its first quotation.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 import os

@@ -6,8 +6,6 @@ modules again. Background work that a module starts must not be repeated there, 
 This module never imports `multiprocessing`, because a process that has not loaded it is none of these processes.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable
 from types import FrameType

@@ -1,7 +1,5 @@
 """Gives access to real threads, sockets and time, even if another library has monkey-patched the standard library."""
 
-from __future__ import annotations
-
 import _socket
 import _thread
 import importlib

@@ -8,8 +8,6 @@ Calls share no locks and no tasks, so a signal handler may raise an exception at
 call's coroutines, and with them every socket whose exchange is unfinished.
 """
 
-from __future__ import annotations
-
 import math
 import select
 import time

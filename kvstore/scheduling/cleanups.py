@@ -6,8 +6,6 @@ client's next event loop, so every cleanup must be safe to repeat. It must not u
 an `asynccontextmanager`, which the ending loop would close under it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine

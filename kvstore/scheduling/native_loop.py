@@ -4,8 +4,6 @@ Under monkey-patching, asyncio would wait through a greenlet of its thread. A th
 the interpreter at exit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import select
 import selectors

@@ -4,8 +4,6 @@ A loop pauses while its process is stopped, or while a callback blocks it. Its t
 responses that arrived meanwhile. Never use this time for the age of data or for a lease.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Starts alternative attempts one after another without ending the slow ones, and takes the first result."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Hooks for the last two stages of a program: after its exit handlers, and while the interpreter is finalized."""
 
-from __future__ import annotations
-
 import atexit
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Starts and cancels the asyncio tasks that outlive a call, whose event loop may end before they do."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import suppress

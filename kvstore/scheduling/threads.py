@@ -4,8 +4,6 @@
 forked child that lacks them. An exception from a signal handler can also leave the lock of one of its futures held.
 """
 
-from __future__ import annotations
-
 import _queue
 import _socket
 import asyncio

@@ -4,8 +4,6 @@ If the loop's clock may be mocked, a thread measures the time instead and wakes 
 those of asyncio, so a loop with a clock of its own, such as uvloop or a simulated one, keeps control of the time.
 """
 
-from __future__ import annotations
-
 import _queue
 import asyncio
 import heapq

@@ -1,7 +1,5 @@
 """Sleeps, starts concurrent tasks and waits for them, on an event loop or in a blocking call, whichever is running."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -1,7 +1,5 @@
 """Repeats a call that reads from the file system, without letting a hung volume stop the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future

@@ -3,8 +3,6 @@
 The standard library's QueueListener does not fit: it bounds records instead of bytes, and stops without a time limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextvars import copy_context
 from threading import Condition, Thread

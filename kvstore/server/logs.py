@@ -6,8 +6,6 @@ Stderr may be a pipe that nobody reads, or a file on a disk that is full or hang
 raises: a thread writes the lines, and those that cannot be written are counted and reported later.
 """
 
-from __future__ import annotations
-
 import atexit
 import io
 import logging

@@ -5,8 +5,6 @@ therefore costs one dictionary lookup and three additions. The counters of prome
 labels for each event, so they are used only for lock waits, where that cost is negligible.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping

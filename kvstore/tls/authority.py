@@ -5,8 +5,6 @@ client. A node certificate allows both server and client authentication, while a
 authentication. Nodes use this difference to tell other nodes from clients.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import secrets
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ used, these functions raise ValueError with a message that names the file and sa
 material.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

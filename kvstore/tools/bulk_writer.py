@@ -4,8 +4,6 @@ A write whose outcome is unknown is sent again, so it must be safe to repeat. Co
 conditional on the version that it replaces, and reread the key after a conflict. An import repeats the same value.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass

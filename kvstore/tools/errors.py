@@ -1,7 +1,5 @@
 """The error that ends a tool, and the interpretation of a store's errors. Every command imports this module."""
 
-from __future__ import annotations
-
 import re
 
 from kvstore.errors import BadRequest, KvstoreError, NotAllowed

@@ -1,7 +1,5 @@
 """Reads a value from a file within the size limit."""
 
-from __future__ import annotations
-
 from typing import IO
 
 from kvstore.api.limits import VALUE_BYTES_CEILING

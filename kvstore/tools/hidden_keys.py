@@ -4,8 +4,6 @@ A cluster hides the keys that the access token may not read. An engine such as e
 invalid keys that other programs have written.
 """
 
-from __future__ import annotations
-
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.cluster.store import HttpStore
 from kvstore.backends.engines.store import EngineStore

@@ -1,7 +1,5 @@
 """The interface through which a tool reports its progress."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 

@@ -1,7 +1,5 @@
 """Creates the aiohttp application and its runner for each tool that serves HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The types of the arguments that many client methods share: consistency, durations, data and fencing tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Buffer
 from datetime import timedelta
 from typing import Literal, Protocol

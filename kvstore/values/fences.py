@@ -3,8 +3,6 @@
 They compare and print like a plain Fence, whose name is relative to the client that it is passed to.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.values.arguments import Fence

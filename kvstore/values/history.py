@@ -1,7 +1,5 @@
 """The results of the client calls for history, rollbacks and policies."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Decodes a stored value as JSON, for the `json()` methods of results and events."""
 
-from __future__ import annotations
-
 import codecs
 from typing import Any
 

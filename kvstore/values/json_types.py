@@ -1,7 +1,5 @@
 """Interprets the `type` argument of the methods that decode JSON."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress

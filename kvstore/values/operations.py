@@ -1,7 +1,5 @@
 """The operations and conditions of batches and transactions."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.values.arguments import Data, Duration, Fence, Fencing

@@ -1,7 +1,5 @@
 """Compares the keys under which pydantic writes fields with those from which it reads them, in a core schema."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any

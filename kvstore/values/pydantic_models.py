@@ -1,7 +1,5 @@
 """Encodes pydantic's models and other values as JSON."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections import deque

@@ -1,7 +1,5 @@
 """Recognizes and decodes the types of pydantic. It uses pydantic only if the application has imported it."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import sys

@@ -2,8 +2,6 @@
 and named tuples.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints

@@ -1,7 +1,5 @@
 """The results of client calls: values, receipts, listings, and the state of locks, votes and elections."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import msgspec

@@ -3,8 +3,6 @@
 They run in a process of their own, because the process that sends a flood is too busy to renew anything in time.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """The list of benchmark cases. To add a case, add a line to CASES."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 

@@ -5,8 +5,6 @@ machine and sync every write to disk. Their rounds alternate, so that a change i
 `cpu` compares the client's processor time per get with that of a bare aiohttp request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import itertools

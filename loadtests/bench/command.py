@@ -5,8 +5,6 @@ systems get the same requests from the same clients in alternating rounds, so a 
 both. The ratios are therefore more reliable than the absolute figures.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

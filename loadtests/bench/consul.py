@@ -1,7 +1,5 @@
 """Measures how fast a change wakes a blocking query of the Consul gateway: `python -m loadtests consul`."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import statistics

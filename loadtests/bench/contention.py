@@ -1,7 +1,5 @@
 """Measures calls that compete for the same keys: `python -m loadtests contention`."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Sequence
 

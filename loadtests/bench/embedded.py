@@ -4,8 +4,6 @@ Both use SQLite with their default settings, on the same disk, in alternating ro
 returns. A diskcache put is not: it uses a write-ahead log that is synced only at checkpoints.
 """
 
-from __future__ import annotations
-
 import json
 import statistics
 import tempfile

@@ -4,8 +4,6 @@ The nodes share all cores but the last, and the flood comes from the last. A flo
 applications: each request takes an idle connection or opens one, and closes it after a second without a response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import secrets

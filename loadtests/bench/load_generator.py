@@ -10,8 +10,6 @@ servers. There are two kinds of load:
   scheduled time, so a generator that falls behind does not make the server look faster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Measures the highest age of large mirrors through a rolling restart and a join, while their keys change."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import multiprocessing

@@ -1,7 +1,5 @@
 """Measures mirrors with a bound of one second, on three nodes with tokens."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import resource

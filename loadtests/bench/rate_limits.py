@@ -5,8 +5,6 @@ so the ratio shows the cost of the excess. The cases alternate, because a machin
 clients run in a process of their own and ignore Retry-After.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Measures how a cluster recovers from an overload: falsely suspected members, and the time until puts are fast."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import time

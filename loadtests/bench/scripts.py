@@ -3,8 +3,6 @@
 A script is a generator that yields raw HTTP requests and receives the responses. load_generator.py runs the scripts.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Callable, Iterator

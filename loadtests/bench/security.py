@@ -5,8 +5,6 @@ long as it runs. So the rounds are short, each round is compared with the adjace
 cluster, and the clusters are recreated several times. Each set of fresh clusters is called a generation.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import secrets

@@ -4,8 +4,6 @@ The puts go to the two healthy members over plain HTTP, with tokens and without 
 left out, which is the time that the cluster has to notice.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

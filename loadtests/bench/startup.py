@@ -1,7 +1,5 @@
 """Compares the run time of short commands with `python -c 'import click'`: `python -m loadtests cli`."""
 
-from __future__ import annotations
-
 import resource
 import statistics
 import subprocess

@@ -4,8 +4,6 @@ The bare route is one aiohttp handler that responds immediately and stores nothi
 without any key-value store. To run it alone, use `python -m loadtests.bench.systems PORT`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Prints benchmark results as Markdown, so that they can be pasted into the documentation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import zip_longest
 

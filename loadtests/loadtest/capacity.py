@@ -6,8 +6,6 @@ step, but cannot make one pass. A rate therefore holds if one step held, and is 
 The consistency check uses processor time in bursts, which would decide the p99. It runs only after the search.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Notices when a load test did not generate the load that was planned. Locust itself only logs that."""
 
-from __future__ import annotations
-
 import gevent
 from locust.runners import MasterRunner, Runner
 

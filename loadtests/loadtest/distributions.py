@@ -4,8 +4,6 @@ A distribution takes a random generator and the number of keys, and returns the 
 insertion, from 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from random import Random
 

@@ -1,7 +1,5 @@
 """Starts temporary clusters of real node processes, and other child processes, for load tests and benchmarks."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

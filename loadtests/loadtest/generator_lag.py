@@ -4,8 +4,6 @@ A busy or starved process runs its timers late, and sees its responses late by a
 and a machine that other programs keep busy, whereas Locust's own warning covers only the first.
 """
 
-from __future__ import annotations
-
 import time
 
 import gevent

@@ -1,7 +1,5 @@
 """Connects the load test to Locust's events: command-line options, the consistency check and the exit code."""
 
-from __future__ import annotations
-
 import inspect
 import math
 import os

@@ -3,8 +3,6 @@
 This module matches whole names, so locust_main.py turns off abbreviations.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

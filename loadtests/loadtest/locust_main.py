@@ -4,8 +4,6 @@ Abbreviated options are off too, so that locust_arguments.py sees each option un
 either. Run this file by its path, because Locust must patch `ssl` before kvstore imports it.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

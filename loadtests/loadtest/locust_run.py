@@ -1,7 +1,5 @@
 """Runs Locust in a process of its own, follows its progress, and returns its verdict."""
 
-from __future__ import annotations
-
 import csv
 import os
 import shlex

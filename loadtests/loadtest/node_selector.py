@@ -1,7 +1,5 @@
 """Chooses the node for each plain HTTP request of a simulated user, with the same routing as the Python client."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence

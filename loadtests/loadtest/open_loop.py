@@ -6,8 +6,6 @@ task, so that the rate counts requests. The requests that wait for a user are no
 follow from their numbers.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import math

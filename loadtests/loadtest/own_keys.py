@@ -1,7 +1,5 @@
 """The store that a load test runs on, and the keys that the test owns there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass

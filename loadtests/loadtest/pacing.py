@@ -1,7 +1,5 @@
 """Directs the steps of a load test from Locust's master, and collects the samples of the processes that send load."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import time

@@ -3,8 +3,6 @@
 A request is sent once. It follows no redirect and no HTTP_PROXY, which could send the token to another host.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Writes the keys that a load test reads, before the test starts."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterable

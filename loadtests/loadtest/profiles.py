@@ -4,8 +4,6 @@ A profile is a pure function. It takes the elapsed fraction of the test, from 0 
 (`--users`), and returns the current number of users.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 Profile = Callable[[float, int], int]

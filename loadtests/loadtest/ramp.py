@@ -3,8 +3,6 @@
 Locust's master does not consult a load shape until a ramp has ended, so a slow ramp of its own would overrun the test.
 """
 
-from __future__ import annotations
-
 
 class Ramp:
     """Limits how fast the number of users rises during one test."""

@@ -1,7 +1,5 @@
 """The HTML report of a load test. It opens with the verdict, and needs no scripts and no network."""
 
-from __future__ import annotations
-
 import csv
 import math
 from collections import deque

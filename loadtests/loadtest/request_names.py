@@ -3,8 +3,6 @@
 This module does not import Locust, so that a misspelt name in a thresholds file is found before anything starts.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from functools import cache

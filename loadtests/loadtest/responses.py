@@ -1,7 +1,5 @@
 """Interprets HTTP responses for the load test: the consistency level, and the name under which a failure counts."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

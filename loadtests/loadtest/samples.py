@@ -1,7 +1,5 @@
 """What one process measures during a step, and how the samples of all processes add up to the step's result."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 This module does not import Locust or run the file, so that a wrong file is found before anything starts.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from dataclasses import dataclass

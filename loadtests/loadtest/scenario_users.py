@@ -1,7 +1,5 @@
 """Loads the users of a scenario in a Locust process, and checks that the master and its workers have the same one."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

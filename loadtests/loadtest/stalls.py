@@ -1,7 +1,5 @@
 """Notices a pause of the store. Users send nothing while they wait, so it delays too few requests for a percentile."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvstore.loadtest.thresholds import RequestStats

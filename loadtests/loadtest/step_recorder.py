@@ -1,7 +1,5 @@
 """Takes a sample of each step in a process that generates load."""
 
-from __future__ import annotations
-
 import time
 
 import gevent

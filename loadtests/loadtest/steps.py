@@ -1,7 +1,5 @@
 """The results of the steps of a load test, and the capacity that follows from them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Reads thresholds.toml, and compares the measurements of a load test with its limits."""
 
-from __future__ import annotations
-
 import difflib
 import itertools
 from collections.abc import Iterable, Mapping

@@ -7,8 +7,6 @@ thresholds apply. Conflicts and reads of missing keys get their own rows, and ar
 failure either.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """The simulated Locust users. Request names include the consistency level, so the report shows each level apart."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """The verdict of a load test: the threshold results, the consistency check, the exit code and the printed table."""
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from enum import IntEnum

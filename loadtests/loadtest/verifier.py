@@ -3,8 +3,6 @@
 The check runs in rounds, because the duration of the test may be unknown. A round that has started runs to its end.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

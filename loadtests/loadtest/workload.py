@@ -1,7 +1,5 @@
 """The workload that a user describes with options, and the choice of its requests. This module needs no Locust."""
 
-from __future__ import annotations
-
 from array import array
 from collections import deque
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Regenerates the computed table of docs/design/scale.md."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

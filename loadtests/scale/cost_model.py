@@ -3,8 +3,6 @@
 Nothing is timed, so the results are the same on every machine.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

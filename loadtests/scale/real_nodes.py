@@ -3,8 +3,6 @@
 `kvstore verify` runs while nodes are killed. Then three nodes join, three leave, and the cluster is backed up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -4,8 +4,6 @@ A machine with few cores cannot show that the call rate grows with the nodes. Th
 processor time that the nodes spend on a call. Both setups have the same number of nodes, keys and callers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import statistics

@@ -3,8 +3,6 @@
 The first watch creates the log's table. Until then, writes are not logged.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterable
 from typing import Literal

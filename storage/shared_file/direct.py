@@ -19,8 +19,6 @@ Step 2 needs a file system that is known to behave this way, and a wall clock th
 used only while both hold.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

@@ -10,8 +10,6 @@ StorageError
 └── CommitFailed    a commit failed partway; the write may or may not be on disk
 """
 
-from __future__ import annotations
-
 from kvstore.storage.engine import StorageError
 
 

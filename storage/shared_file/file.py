@@ -6,8 +6,6 @@ most COMMIT_WAIT_S for readers. After FileBusy, the caller should pause and retr
 Only SQLite may open the file, because closing any descriptor of a file releases all of the process's POSIX locks on it.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sqlite3

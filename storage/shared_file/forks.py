@@ -9,8 +9,6 @@ SharedFile notices a fork that bypasses Python's hooks at its next use. Such a f
 thread was in a transaction at that moment.
 """
 
-from __future__ import annotations
-
 import os
 import weakref
 from _thread import RLock

@@ -8,8 +8,6 @@ A signal handler may raise an exception in the leader at any point, so no write 
 A write that was left without one asks its transaction how far the commit got, and runs again if it was rolled back.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Creates a local file for its owner alone, and gives its journal the same permissions as the file."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from pathlib import Path

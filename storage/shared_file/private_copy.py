@@ -1,7 +1,5 @@
 """A private copy of a shared file, from which a long read can see one moment without blocking the file's writers."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

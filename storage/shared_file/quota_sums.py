@@ -4,8 +4,6 @@ Triggers keep the sums, so they stay right whichever statement changes a row. SQ
 trigger only marks a changed one as due, and the caller supplies its size.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection, Mapping
 

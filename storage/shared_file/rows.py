@@ -3,8 +3,6 @@
 Records use the same checksums as in a node's database.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from contextlib import suppress

@@ -10,8 +10,6 @@ package interprets neither column, except in the index of held locks.
 `file` has one row with the highest version ever assigned, so versions keep increasing across restarts and deletions.
 """
 
-from __future__ import annotations
-
 from kvstore.storage.sqlite.schema import SHARED_SETTINGS, PragmaSetting, upsert
 
 SCHEMA_VERSION = 1

@@ -1,7 +1,5 @@
 """The reads and writes that are available inside a transaction on a shared file. Reads verify each row's checksum."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, suppress

@@ -8,8 +8,6 @@ A killed process leaves the exact count. The file is synced only after the first
 cut it still proves that the log must not be empty.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

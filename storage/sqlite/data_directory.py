@@ -5,8 +5,6 @@ stale. It is taken before the database file is opened. This also matters within 
 descriptor of the database file releases all of the process's POSIX locks on that file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import mmap

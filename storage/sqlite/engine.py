@@ -3,8 +3,6 @@
 storage/engine.py documents what each method must do. ../DESIGN.md explains the design.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sqlite3

@@ -1,7 +1,5 @@
 """Functions that classify SQLite's errors and turn the retryable ones into storage errors."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

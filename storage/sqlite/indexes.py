@@ -9,8 +9,6 @@ transaction on few pages:
                        collection reads only the entries that are old enough.
 """
 
-from __future__ import annotations
-
 import sqlite3
 
 from kvstore.storage.ballot import COUNTER_BITS, EPOCH_MS, NODE_ID_BITS

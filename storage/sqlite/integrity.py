@@ -9,8 +9,6 @@ CRC-32 detects every error burst of up to 32 bits. It does not protect against a
 checksum.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import repeat

@@ -1,7 +1,5 @@
 """Runs the background checks of an open database, and reads again before it reports any damage."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable, Mapping, Sequence

@@ -27,8 +27,6 @@ whenever it opens the database. Transactions that were rolled back leave no vali
 A log that has cleanly lost its end looks like a shorter log. commit_count.py detects that.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from collections.abc import Iterator, Sequence

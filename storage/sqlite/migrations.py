@@ -4,8 +4,6 @@ In a database that 0.1.0 created, the records table can lack the columns `histor
 indexes.py can be on the key hash alone. The schema version does not show that. Existing rows go to shard 0.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

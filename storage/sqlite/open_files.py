@@ -3,8 +3,6 @@
 SQLite keeps writing to a file that was removed or replaced, and reports a failed read as a malformed database.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 schema.py lists the settings and their reasons.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Makes a database that a node has set aside its current one again."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

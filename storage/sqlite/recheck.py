@@ -1,7 +1,5 @@
 """Examines a database that seemed corrupt once more, before a starting node gives it up."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvstore.storage.sqlite.checking.files import is_well_formed

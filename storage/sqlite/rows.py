@@ -3,8 +3,6 @@
 Text is stored as BLOBs. With TEXT columns, one flipped bit that produces invalid UTF-8 would fail the whole query.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Any

@@ -19,8 +19,6 @@ and `folder` describes the data directory.
 migrations.py converts a stored database to this layout when it is opened.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain

@@ -7,8 +7,6 @@ the rows by rowid and checks that each one can be found by its key and by its ke
 The row's checksum covers the key, so it shows whether the row or the index has the corrupt copy of the key.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager

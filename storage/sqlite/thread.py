@@ -1,7 +1,5 @@
 """A worker thread that runs blocking SQLite calls in order, so that they do not block the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from queue import SimpleQueue

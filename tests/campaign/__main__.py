@@ -3,8 +3,6 @@
 The exit code is 9 if the simulator or `kvstore verify` found a violation, and 1 if another step failed or has not run.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

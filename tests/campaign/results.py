@@ -1,7 +1,5 @@
 """Keeps the output of each finished step in `.campaign/REVISION/STEP.VERDICT.log`. The file's name is the result."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import shutil

@@ -1,7 +1,5 @@
 """Runs the steps that have no result yet, and reports on all steps."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

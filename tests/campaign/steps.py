@@ -1,7 +1,5 @@
 """Lists the steps of the campaign. The simulator's seeds come last, so that a run soon covers all other parts."""
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator, Sequence
 

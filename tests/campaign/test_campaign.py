@@ -1,7 +1,5 @@
 """Runs campaigns of tiny steps in a Git repository of their own."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -3,8 +3,6 @@
 It covers the omissions that mypy cannot see, and prints one line for each.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

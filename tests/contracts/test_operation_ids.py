@@ -1,7 +1,5 @@
 """Pins the `operationId` of each HTTP route, because generated clients use it as the name of a function."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The structs, signatures and schemas that are written out agree with the table of policy settings."""
 
-from __future__ import annotations
-
 import inspect
 import json
 from importlib.resources import files

@@ -1,7 +1,5 @@
 """Injects one disk fault at a time into a cluster, a single node and a local file."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

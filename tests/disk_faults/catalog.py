@@ -3,8 +3,6 @@
 Runs are deterministic, so one run of a workload without a fault tells which calls can fail.
 """
 
-from __future__ import annotations
-
 import inspect
 import traceback
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The damage that the files of a stopped store suffer. It aims at the blocks that are in use."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A real directory, with a record of what has been synced and would therefore survive a power cut."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

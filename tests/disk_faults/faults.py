@@ -1,7 +1,5 @@
 """The faults that strike while a store runs. Each waits for the Nth call of one kind on one file."""
 
-from __future__ import annotations
-
 import re
 import traceback
 from collections import Counter

@@ -1,7 +1,5 @@
 """The course of a case on a local file. Each case raises Violation, or returns the outcome."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Runs functions in forked processes, so that they need no clean-up."""
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

@@ -1,7 +1,5 @@
 """The data of the sweep, and the values that a strong read may return."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Runs the sweep on each mutant. It is caught if a case breaks a rule with it, and passes without it."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The course of a case on a cluster or a single node. Each function raises Violation, or returns the outcome."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace

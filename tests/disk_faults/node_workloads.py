@@ -1,7 +1,5 @@
 """What nodes do before a case, and while a fault may strike. `lags` says whether the laggard misses the writes."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME

@@ -1,7 +1,5 @@
 """Starts and stops the nodes of a case, and sends them strong requests whose results the model checks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The ways in which a case can end."""
 
-from __future__ import annotations
-
 from enum import Enum
 
 

@@ -1,7 +1,5 @@
 """Adapts the product to simulated processes, and removes costs that have nothing to do with disk faults."""
 
-from __future__ import annotations
-
 import random
 from functools import cache
 from types import SimpleNamespace

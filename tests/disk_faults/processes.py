@@ -3,8 +3,6 @@
 A context variable tells which process a callback belongs to. The loop skips the callbacks of a dead one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The rules that a case must keep. Each function raises Violation if its rule is broken."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

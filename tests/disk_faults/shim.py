@@ -1,7 +1,5 @@
 """Builds and loads shim.c, which lets Python code fail the I/O calls of its own process."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import subprocess

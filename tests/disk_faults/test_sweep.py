@@ -1,7 +1,5 @@
 """Runs a sample of the disk fault sweep."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The surroundings of one case: virtual time, the disks and the log."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

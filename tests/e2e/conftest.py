@@ -1,7 +1,5 @@
 """Fixtures and pytest hooks for the end-to-end tests, which start real node processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

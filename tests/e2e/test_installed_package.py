@@ -4,8 +4,6 @@ The package must work next to a user's program that has its own modules named st
 tested with the newest allowed dependencies, and the source archive with the oldest.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

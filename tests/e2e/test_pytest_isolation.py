@@ -1,7 +1,5 @@
 """The pytest plugin keeps an application's tests away from the user's real store, and leaves other projects alone."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tomllib

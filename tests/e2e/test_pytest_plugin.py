@@ -1,7 +1,5 @@
 """The pytest plugin, used from a separate pytest process as in an application's test suite."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`make docs` builds a site that can be searched without a network, and fails on a broken link."""
 
-from __future__ import annotations
-
 import importlib.util
 import shutil
 import subprocess

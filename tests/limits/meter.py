@@ -1,7 +1,5 @@
 """Measures processor time and memory. Unlike elapsed time, they change little when the machine is busy."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

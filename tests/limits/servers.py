@@ -1,7 +1,5 @@
 """The real node and gateway that the jobs of the table send their requests to."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import select

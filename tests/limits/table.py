@@ -5,8 +5,6 @@ def test_limit(row, check, tmp_path):
     check(row, tmp_path)
 """
 
-from __future__ import annotations
-
 import importlib
 import re
 from collections.abc import Callable, Iterable

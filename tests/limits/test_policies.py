@@ -1,7 +1,5 @@
 """The cost of setting as many policies as a store can have."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from functools import partial
 

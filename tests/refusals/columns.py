@@ -1,7 +1,5 @@
 """The reasons for a refusal. Each is a context manager, inside which the nodes refuse the application's requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager

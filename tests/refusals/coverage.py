@@ -1,7 +1,5 @@
 """Checks that every public error has a column, or a reason for having none. `make lint` runs this module."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 

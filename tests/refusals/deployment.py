@@ -1,7 +1,5 @@
 """Real nodes in virtual time, with an operator and one application that has its own access token."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

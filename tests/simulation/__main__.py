@@ -1,7 +1,5 @@
 """Replays one seed and prints every event of the run: `python -m tests.simulation SEED [MODE]`."""
 
-from __future__ import annotations
-
 import argparse
 
 from tests.simulation.liveness.shapes import draw_liveness_options

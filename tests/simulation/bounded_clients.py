@@ -1,7 +1,5 @@
 """Clients that read with a bound on staleness while they change the keys. The checker is that of `kvstore verify`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Deliberate bugs in the reads with bounded staleness. Each function returns the patches of one mutant in faults.py."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from math import inf
 from typing import Any

@@ -4,8 +4,6 @@ The command shows a progress bar, and prints a table at the end. Each failing se
 command that replays it. The exit code is 9 if any seed failed, as for `kvstore verify`.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import traceback

@@ -1,7 +1,5 @@
 """The checks of a finished run, based on the clients' responses and on the final contents of the disks."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import count
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ Each client records its requests and their responses in the history, and conclud
 docs/design/protocol.md guarantees.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from random import Random

@@ -1,7 +1,5 @@
 """Scenarios in which the coordinator of a transaction fails. Each is a script for a run with the QUIET options."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from itertools import count

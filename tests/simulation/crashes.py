@@ -5,8 +5,6 @@ node stays dead, the change must end without it or be aborted. The run is then c
 tests.simulation.crashes` runs all cases. With the name of a case, it runs that case and prints every event.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

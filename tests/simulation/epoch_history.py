@@ -1,7 +1,5 @@
 """The history of all topology epochs in a run, checked against the responses that operators received."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from math import inf

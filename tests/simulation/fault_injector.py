@@ -4,8 +4,6 @@ Only faults that the store guarantees to survive are injected. At most one node 
 directory is rolled back only if peers are known to remember a newer state (docs/design/protocol.md).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random

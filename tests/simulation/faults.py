@@ -6,8 +6,6 @@ tried in order until one reports a violation. `python -m tests.simulation.faults
 as arguments. The replacement functions are in the files named *_patches.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A client whose transactions form groups: it sends many at once to one node, and most have no key in common."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.cluster.model.intents import TxnApplied

@@ -1,7 +1,5 @@
 """Deliberate bugs in the code for groups of transactions. The protocol model and the simulator must catch them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

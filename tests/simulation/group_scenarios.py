@@ -1,7 +1,5 @@
 """Scenarios in which the coordinator of a group pauses at its commit. Each is a script for the QUIET options."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The history of single-key operations: what each client requested, and what the response was."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field

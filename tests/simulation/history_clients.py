@@ -3,8 +3,6 @@
 They record their operations for the history checker of `kvstore verify`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

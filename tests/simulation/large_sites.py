@@ -1,7 +1,5 @@
 """Scenarios in which a site has several nodes, and a weak request reaches one that is not a replica of its key."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from itertools import count, product

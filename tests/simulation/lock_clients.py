@@ -1,7 +1,5 @@
 """The simulated clients of locks, fencing tokens and votes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -11,8 +11,6 @@ The order of callbacks depends only on what was scheduled. Because asyncio keeps
 their creation number instead of their address.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine

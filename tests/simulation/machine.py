@@ -5,8 +5,6 @@ crash. A killed process loses everything that was not committed. The next proces
 directory, which may be intact, empty or an older copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ therefore look like a strong read that began at that time and has just ended. Su
 the linearizability check finds both stale values and values that were never committed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The broken replacements for the functions that a mirror relies on. The mutants in faults.py patch them in."""
 
-from __future__ import annotations
-
 from math import inf
 
 from kvstore.backends.cluster.watch_progress import ProgressRequests

@@ -3,8 +3,6 @@
 A `_Schedule` is the only proposer of one key, and chooses when each replica accepts each record. The mirrors use n2.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The store behind a simulated mirror. It replaces the HTTP layers of the client and the server with random delays."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import partial

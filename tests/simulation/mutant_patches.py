@@ -3,8 +3,6 @@
 Each replacement has the signature of the function that it replaces.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from typing import Any
 from unittest.mock import patch

@@ -19,8 +19,6 @@ Links connect hosts. A host is the number of a machine, which its node name and 
 change with the membership.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

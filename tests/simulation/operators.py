@@ -1,7 +1,5 @@
 """Simulated operators, who stage, commit and abort membership changes through any node, during any fault."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ random strengths, because one feature often hides a bug in another. Changing the
 module changes what every seed means.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, fields, replace
 from random import Random
 

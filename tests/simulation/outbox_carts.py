@@ -1,7 +1,5 @@
 """Clients that list and delete what they have just appended at the same node, while nodes are cut off at random."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ Every change has a number. An append adds that number to a list, and an incremen
 each value shows how often each change was applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """Scenarios in which outbox markers are deleted. The final check of a run finds a change that did not count once."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

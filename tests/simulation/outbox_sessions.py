@@ -1,7 +1,5 @@
 """Scenarios in which a session follows its weak increment at a site that was cut off after the delivery."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 

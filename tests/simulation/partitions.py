@@ -3,8 +3,6 @@
 The clients and scenarios run alone, without other faults, because they require requests to succeed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from itertools import count

@@ -3,8 +3,6 @@
 Their operations are also in the ordinary history, so strong reads with any `r` must stay linearizable.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

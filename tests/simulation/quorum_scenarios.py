@@ -1,7 +1,5 @@
 """Scripted races that could break the rule R + W > N. Random faults rarely produce them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

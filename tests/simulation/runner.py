@@ -1,7 +1,5 @@
 """Runs one seed: builds its world, patches the product for simulation, and checks the result."""
 
-from __future__ import annotations
-
 import gc
 import logging
 from collections import Counter

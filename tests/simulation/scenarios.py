@@ -1,7 +1,5 @@
 """Scripted scenarios for situations that random faults produce too rarely."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from dataclasses import replace

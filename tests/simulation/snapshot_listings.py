@@ -1,7 +1,5 @@
 """The client step that lists all keys at one moment."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

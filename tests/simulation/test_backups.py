@@ -1,7 +1,5 @@
 """Tests that backups taken during transfers are consistent, and that the simulator catches mutants that break this."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.api.bodies.snapshot_pages import SnapshotIntentResolver

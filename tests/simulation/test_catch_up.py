@@ -1,7 +1,5 @@
 """Tests in virtual time that a reconnected site and the other sites exchange their writes in a few round trips."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Runs a sample of the crashes during membership changes. `make campaign` runs all of them."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.crashes import CASES, run_case

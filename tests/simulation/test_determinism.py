@@ -1,7 +1,5 @@
 """Tests that a seed produces the same run in every process, whatever Python's hash seed is."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that no second cluster forms in the founding scenarios, and that the scenarios catch each mutant."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the simulator forms groups of transactions, with members that fail and coordinators that crash."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, replace
 from functools import partial

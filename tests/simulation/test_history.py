@@ -1,7 +1,5 @@
 """Runs the history clients with long and short histories. test_seeds.py runs them under random faults."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

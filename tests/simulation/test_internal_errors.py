@@ -1,7 +1,5 @@
 """Tests that a run fails when the product catches and logs an unexpected exception."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests in virtual time that weak requests keep their guarantees at a site with several nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

@@ -1,7 +1,5 @@
 """Runs a few seeds of the liveness mode. `make campaign` runs many more."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that the simulator catches the mutants that are quick to catch. `make campaign` runs all mutants."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

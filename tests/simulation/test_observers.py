@@ -1,7 +1,5 @@
 """Tests in virtual time that observers of an election skip no leader, and outlast the lock manager."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 

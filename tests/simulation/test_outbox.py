@@ -1,7 +1,5 @@
 """Tests the rules of waiting increments and appends in virtual time, with three members at three sites."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that listings and deletes follow the weak increments and appends that their node has taken."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

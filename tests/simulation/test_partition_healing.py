@@ -1,7 +1,5 @@
 """Tests in virtual time how fast the weak writes of a partition are delivered, and how conflicts are counted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests policy changes that race with running writes, and changes that some members miss."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests in virtual time that a read with R + W > N finds a write from before a membership change."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Tests quotas where members are apart, fail or change. The specification has the rules for one writer at one node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

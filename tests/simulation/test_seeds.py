@@ -1,7 +1,5 @@
 """Runs a few random seeds and the seeds that once found a bug. campaign.py runs many more."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 from typing import Any

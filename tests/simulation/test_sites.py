@@ -1,7 +1,5 @@
 """Tests in virtual time what requests cost and return when the three members are at three sites."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests in virtual time that transactions make progress despite coordinator failures and contention."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

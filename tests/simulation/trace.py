@@ -1,7 +1,5 @@
 """The trace of a run: a hash of all events, which two runs of a seed must share, and the most recent log lines."""
 
-from __future__ import annotations
-
 from collections import deque
 from hashlib import blake2b
 from struct import Struct

@@ -1,7 +1,5 @@
 """The checks of atomic operations, transactions and backups that go beyond the per-key checks in checks.py."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Clients that use atomic operations and transactions, on the shared keys and on their own accounts and logs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ The linearizability check allows a weak write never to take effect, so it cannot
 of its own, on which no other write could explain why the weak write is gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

@@ -12,8 +12,6 @@ A run has four phases:
 runner.py sets up a world and runs all four phases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Measures every file of a data directory and every table of its database."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections import Counter

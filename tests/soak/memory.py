@@ -1,7 +1,5 @@
 """Measures every container that can be reached from an object, without knowing any of them."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sqlite3

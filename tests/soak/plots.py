@@ -1,7 +1,5 @@
 """Draws the samples of a soak on real nodes as one HTML page that needs no network."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import median

@@ -1,7 +1,5 @@
 """Soaks three node processes whose clocks skip three days in each round, and plots what they use."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

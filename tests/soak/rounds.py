@@ -1,7 +1,5 @@
 """The schedule of both soaks. A round runs the workload, skips some days, lets the nodes clean up and measures them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """Each soak has a process of its own, because it also measures the product's global variables."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Decides which measurements have not levelled off."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median
 

@@ -1,7 +1,5 @@
 """Soaks three nodes in this process for a year of virtual time, and checks all their tables on disk and in memory."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging

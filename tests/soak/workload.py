@@ -1,7 +1,5 @@
 """Uses every feature under names that never repeat, and leaves the same amount of live data after each round."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

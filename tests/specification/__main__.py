@@ -1,7 +1,5 @@
 """Compares a store with the model, and prints each kind of mismatch with the calls that lead to it."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import logging

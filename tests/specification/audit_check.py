@@ -1,7 +1,5 @@
 """Checks that the audit does not change a store. It would otherwise remove each expired value before a call met it."""
 
-from __future__ import annotations
-
 from tests.specification.machine import Machine
 from tests.specification.model.keys import Operation
 from tests.specification.stores.targets import Cluster, File, Target

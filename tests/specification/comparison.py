@@ -1,7 +1,5 @@
 """Compares what the store returned with what the model expects."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 from types import SimpleNamespace

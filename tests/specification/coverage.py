@@ -3,8 +3,6 @@
 `make lint` runs this module.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterator

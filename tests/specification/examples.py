@@ -1,7 +1,5 @@
 """Runs one example, which is a series of steps on a new store, and shrinks the steps that lead to a mismatch."""
 
-from __future__ import annotations
-
 import traceback
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs the examples of one area on a store, and adds more until each rule and each kind of result occurs enough."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ A step is the name of a rule and a seed. The rule draws its arguments from that 
 can aim at a case that matters. Every step also draws its caller: an access token, a kind of client and a first node.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections import Counter
 from collections.abc import Callable, Iterator

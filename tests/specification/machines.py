@@ -1,7 +1,5 @@
 """Combines the rules into machines. A machine with the rules of one area reaches deeper states of that area."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from tests.specification.machine import Machine

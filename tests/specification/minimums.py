@@ -1,7 +1,5 @@
 """How often each rule and each kind of result must occur in a full run. One occurrence would prove little."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache

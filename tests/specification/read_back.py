@@ -4,8 +4,6 @@ The changes come from the model, so no rule can forget one. Nothing else is read
 caches for later steps.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

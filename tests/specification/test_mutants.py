@@ -1,7 +1,5 @@
 """Checks that the mutants fit the source, and that their runner counts only a wrong result as a catch."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys
@@ -23,8 +21,8 @@ def in_policy_change(code: str, run: str = "file quotas") -> Mutant:
 
 
 def at_import(code: str) -> Mutant:
-    old = "from __future__ import annotations\n"
-    return Mutant("sample", "", "kvstore/__init__.py", old, f"{old}{code}\n")
+    old = "# Each public name is imported on first use"
+    return Mutant("sample", "", "kvstore/__init__.py", old, f"{code}\n{old}")
 
 
 def run_mutants(directory: Path, mutants: list[Mutant], *options: str) -> subprocess.CompletedProcess[str]:

@@ -1,7 +1,5 @@
 """Compares the stores with the model, and checks the specification itself. `make campaign` runs more examples."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The keys, values and options that the rules choose from. There are few of each, so that features collide."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 from typing import Any

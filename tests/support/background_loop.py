@@ -1,7 +1,5 @@
 """An event loop in a thread of its own, which keeps running between the calls of a synchronous test."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator

@@ -3,8 +3,6 @@
 A node's callbacks wait in a queue. Each takes a fixed time, and more for each byte that it sends.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import Context
 

@@ -1,7 +1,5 @@
 """Runs `kvstore` commands as separate processes, and captures their output and exit code."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Helpers for tests that use the Python client: reading a value, collecting watch events, and waiting for a state."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

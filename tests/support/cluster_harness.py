@@ -1,7 +1,5 @@
 """Starts real `kvstore serve` processes on free ports, and lets tests kill, pause and restart them."""
 
-from __future__ import annotations
-
 import os
 import signal
 import ssl

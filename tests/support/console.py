@@ -1,7 +1,5 @@
 """Drives the web console in Chromium, with the keyboard and at the width of a phone."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Starts a real Consul agent, or a cluster of them."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

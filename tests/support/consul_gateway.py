@@ -1,7 +1,5 @@
 """Runs `kvstore consul` as a separate process, and sends requests to it or to a real Consul agent."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

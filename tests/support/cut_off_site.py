@@ -1,7 +1,5 @@
 """A cluster with access tokens, whose node n1 a test cuts off by pausing or killing the other two nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

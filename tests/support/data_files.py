@@ -1,7 +1,5 @@
 """Reads a node's data directory, to show that a refused start has not changed it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvstore.storage.sqlite.data_directory import LOCK_NAME

@@ -1,7 +1,5 @@
 """Parsers for the deployment files: the Dockerfile, YAML files, the Grafana dashboard and the alert rules."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

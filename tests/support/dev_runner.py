@@ -1,7 +1,5 @@
 """Runs `kvstore dev` as a subprocess, and observes it through its output and its cluster.json file."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Data directories for both kinds of storage engine, and Hypothesis strategies for the data to store in them."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Starts a real etcd cluster on free ports, and lets tests kill, pause and restart its members."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 The proxies come from kvstore.tools.verify.faults.links. They run on an event loop in a background thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Forking saves processor time, because the imports cost more than all the rest of
 input is a socket, on which it receives requests from forked.py.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import importlib

@@ -4,8 +4,6 @@ The tests start hundreds of processes. A forked process has its own arguments, e
 and waited for like any other. Tests of the program's startup use the subprocess module instead.
 """
 
-from __future__ import annotations
-
 import atexit
 import json
 import os

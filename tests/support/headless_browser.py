@@ -1,7 +1,5 @@
 """Open a page in a headless Chromium that can reach only this machine."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Builders of operation histories for tests of the consistency checkers, both hand-written and random."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A minimal HTTP client for tests. It keeps one connection to one node, and never retries or hides a response."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

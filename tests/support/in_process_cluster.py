@@ -8,8 +8,6 @@ The cluster runs in virtual time (see virtual_time.py). Every request must get i
 `get` and `page` check this on each call.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Interrupts a call at each point where Python could run a signal handler, one point after another."""
 
-from __future__ import annotations
-
 import gc
 import inspect
 import itertools

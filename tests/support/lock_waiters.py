@@ -1,7 +1,5 @@
 """Helpers for tests in which many clients wait for a lock, each on its own HTTP connection."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from dataclasses import dataclass, field

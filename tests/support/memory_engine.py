@@ -5,8 +5,6 @@ on a deterministic event loop is repeatable. MemoryDirectory holds the data that
 holds the rest. See storage/engine.py for what each method of the interface does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence

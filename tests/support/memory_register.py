@@ -1,7 +1,5 @@
 """An in-memory implementation of the register in cluster/model/locks/register.py, with injectable failures."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged, RegisterFunction, RegisterResult
 from kvstore.cluster.runtime.clock import Clock
 

@@ -1,7 +1,5 @@
 """Records the requests between the nodes of an in-process cluster, for tests that count messages."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat

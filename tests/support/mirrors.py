@@ -1,7 +1,5 @@
 """Assertions about mirrors that hold however slow the machine is."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -5,8 +5,6 @@ not enough. The blocks lie below the kernel's ephemeral range. Each block is res
 the kernel releases when the process exits.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import tempfile

@@ -1,7 +1,5 @@
 """Asks a node whether it is ready."""
 
-from __future__ import annotations
-
 import ssl
 
 from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, http_get, parse_readiness

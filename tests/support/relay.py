@@ -1,7 +1,5 @@
 """A TCP relay in front of a node or an etcd member, which can record, delay and lose traffic."""
 
-from __future__ import annotations
-
 import re
 import socket
 import threading

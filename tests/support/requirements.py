@@ -1,7 +1,5 @@
 """Declares what a test needs besides the Python packages. Without it, the test fails in CI and is skipped elsewhere."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from typing import NoReturn

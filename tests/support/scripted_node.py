@@ -1,7 +1,5 @@
 """A fake node for client tests. It follows a script of actions: respond, stay silent, or close the connection."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """Helpers that write and read single keys in a SharedFile, the SQLite file behind `kvstore.open`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.storage.record import Record

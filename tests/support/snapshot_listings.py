@@ -1,7 +1,5 @@
 """Reads the pages of a snapshot listing from a node's components, as the HTTP handler does."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.reading.page_builder import range_of

@@ -1,7 +1,5 @@
 """A mixed workload that runs while nodes restart, and records its acknowledged writes and its errors."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections import Counter

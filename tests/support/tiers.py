@@ -1,7 +1,5 @@
 """Lets `make test` run a sample of a test's cases, and `make test-all` all of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

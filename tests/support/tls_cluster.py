@@ -1,7 +1,5 @@
 """Helpers for TLS tests: certificates, raw HTTP over a socket, and a cluster that records its peer traffic."""
 
-from __future__ import annotations
-
 import http.client
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """A root token for tests, and HTTP requests that authenticate with a token."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 

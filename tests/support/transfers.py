@@ -1,7 +1,5 @@
 """Transactions that keep moving money and keys under a prefix, so that only a listing of one moment adds up."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Makes version 7 UUIDs as a client in another language would."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from uuid import UUID

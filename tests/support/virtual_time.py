@@ -4,8 +4,6 @@ A timeout of five seconds therefore takes no real time. Code on this loop must n
 because the clock would run far ahead in the meantime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 

@@ -1,7 +1,5 @@
 """Writers that keep writing while nodes are killed or paused, and checks that no acknowledged write was lost."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Iterable, Sequence

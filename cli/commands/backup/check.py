@@ -1,7 +1,5 @@
 """Implements `kvstore backup check`, which verifies a backup file without a cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvstore.cli.common.backups.files import (

@@ -1,7 +1,5 @@
 """The command line of `kvstore backup`."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

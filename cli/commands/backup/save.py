@@ -1,7 +1,5 @@
 """Saves a backup of a cluster to a file or to a rotating directory, either once or periodically."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 The remedy is only printed, and none of its steps deletes anything.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from itertools import count

@@ -1,7 +1,5 @@
 """The `check` command, and its explanations for a path that is not a node's data directory."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from functools import partial

@@ -1,7 +1,5 @@
 """Inspects a data directory to find out which node it belongs to and which parts of it are corrupt."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

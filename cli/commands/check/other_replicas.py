@@ -3,8 +3,6 @@
 Reachable members are queried directly. For the others, the report relies on the topology in the data directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass, field

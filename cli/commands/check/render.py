@@ -1,7 +1,5 @@
 """Builds the report of `kvstore check` as a JSON object, and prints that object as text."""
 
-from __future__ import annotations
-
 import shutil
 import textwrap
 from collections import Counter

@@ -1,7 +1,5 @@
 """The implementation of the `kvstore cluster` subcommands."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

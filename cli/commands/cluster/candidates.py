@@ -1,7 +1,5 @@
 """Waits until new nodes have asked to join the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The arguments, options and help texts of `kvstore cluster` and its subcommands."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 The node that runs the recovery looks for them too, but a partition that cuts it off may not affect this machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Collection, Sequence
 

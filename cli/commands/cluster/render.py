@@ -1,7 +1,5 @@
 """Prints the results of the `kvstore cluster` commands, as text or as the JSON that the node sent."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterable
 

@@ -6,8 +6,6 @@ with the newest view. Nodes of other clusters are ignored, because from this mac
 lead to an unrelated server.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress

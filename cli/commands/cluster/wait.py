@@ -3,8 +3,6 @@
 The cluster carries out the change on its own. This module only polls, so interrupting it does not affect the change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

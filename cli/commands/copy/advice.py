@@ -1,7 +1,5 @@
 """The advice in the error messages of a copy, and the commands that it recommends."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Mapping

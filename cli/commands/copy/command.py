@@ -1,7 +1,5 @@
 """The command line of `kvstore copy`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Tells the user when a store of `kvstore copy` is down, and when it is back."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from time import monotonic

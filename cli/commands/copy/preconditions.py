@@ -1,7 +1,5 @@
 """Checks what a copy needs from its stores: that FROM is one store, and that the access tokens are good enough."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial

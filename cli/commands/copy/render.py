@@ -1,7 +1,5 @@
 """Prints the result of `kvstore copy`."""
 
-from __future__ import annotations
-
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.terminal.output import note, show_fields, wants_json
 from kvstore.errors import NotAllowed

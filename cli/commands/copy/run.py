@@ -1,7 +1,5 @@
 """Opens the source and the target of `kvstore copy`, and runs the kind of copy that suits them."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Coroutine, Mapping

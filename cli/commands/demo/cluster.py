@@ -1,7 +1,5 @@
 """The temporary three-node cluster on which `kvstore demo` runs."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import tempfile

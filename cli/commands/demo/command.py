@@ -1,7 +1,5 @@
 """The command line of `kvstore demo`, and the order of the demo's steps."""
 
-from __future__ import annotations
-
 import sys
 
 import click

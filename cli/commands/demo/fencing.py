@@ -1,7 +1,5 @@
 """The step of the demo in which a lock holder is paused beyond its lease and the store rejects its late write."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

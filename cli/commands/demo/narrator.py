@@ -4,8 +4,6 @@ The list of claims is fixed in advance, and a claim counts as confirmed only if 
 never checked, because an earlier step failed or its check is missing, fails the demo just like a false claim.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

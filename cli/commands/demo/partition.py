@@ -1,7 +1,5 @@
 """The steps of the demo in which a network partition cuts off one site, and the sites converge after it ends."""
 
-from __future__ import annotations
-
 from kvstore.cli.commands.demo.cluster import DemoCluster
 from kvstore.cli.commands.demo.narrator import Narrator, poll_until
 from kvstore.cli.commands.demo.steps import describe_receipt, wait_for_same_versions, write_until_rejected

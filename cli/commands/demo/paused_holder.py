@@ -4,8 +4,6 @@ It is a separate program so that the operating system can really pause it. The d
 arguments ENDPOINTS LOCK KEY TTL_S.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 The later steps are in `fencing.py` and `partition.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """The command line of `kvstore history`."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Describes the difference between two values of a key."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from difflib import unified_diff
 

@@ -1,7 +1,5 @@
 """Prints the history of one key, or the changes under a prefix, newest first."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The options of `kvstore loadtest`."""
 
-from __future__ import annotations
-
 import importlib.util
 from functools import partial
 from pathlib import Path

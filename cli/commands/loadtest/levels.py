@@ -1,7 +1,5 @@
 """Runs `kvstore loadtest --profile levels`, prints its result and writes its report."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import textwrap

@@ -1,7 +1,5 @@
 """Finds the keys that a load test needs, and loads them with a progress display."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 from collections.abc import Iterable, Sequence

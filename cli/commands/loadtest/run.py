@@ -1,7 +1,5 @@
 """Prepares the target of a load test, runs the test, removes its keys and prints the result."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import secrets

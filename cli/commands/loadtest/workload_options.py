@@ -1,7 +1,5 @@
 """The options of `kvstore loadtest` that describe a workload, and the rules for combining them."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from typing import TYPE_CHECKING, Any

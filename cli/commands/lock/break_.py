@@ -1,7 +1,5 @@
 """The `lock break` command, which takes a lock away from its holder without the holder's lock token."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

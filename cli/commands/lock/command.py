@@ -1,7 +1,5 @@
 """The `lock` command group, with the subcommands `acquire`, `renew`, `release`, `break`, `show` and `list`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import click

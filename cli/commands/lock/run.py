@@ -5,8 +5,6 @@ command gets SIGTERM and then SIGKILL, so that it has exited before another clie
 still outlives the lock, the fencing token makes the store reject its writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

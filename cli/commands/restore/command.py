@@ -1,7 +1,5 @@
 """The command line of `kvstore restore`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

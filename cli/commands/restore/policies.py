@@ -1,7 +1,5 @@
 """Checks what a backup's policies would replace in a cluster, and what they mean with its number of replicas."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.api.paths import CLUSTER

@@ -1,7 +1,5 @@
 """Verifies a chain of backup files and sends their contents to the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The command line of `kvstore rollback`."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import click

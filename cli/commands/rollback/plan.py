@@ -1,7 +1,5 @@
 """Holds the plan of a prefix rollback, and decides what the command does with each of its steps."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 import time

@@ -1,7 +1,5 @@
 """Plans the rollback of a prefix, shows the plan, and applies exactly that plan."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import datetime
 from itertools import islice

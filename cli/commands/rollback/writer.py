@@ -1,7 +1,5 @@
 """Applies the steps of a rollback in batches. Each write requires the planned version, so it can be retried."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from functools import partial

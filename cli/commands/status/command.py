@@ -1,7 +1,5 @@
 """The `status` command, which shows the members of the cluster and warns about problems."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress

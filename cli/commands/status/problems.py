@@ -1,7 +1,5 @@
 """Fetches the list of problems from a node. If that fails, and for a file or etcd, it builds a partial list."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Container, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The options and help text of the `top` command."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Formats the report of `top --keys`: a table of the busiest keys, and one of the busiest prefixes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from textwrap import wrap
 

@@ -1,7 +1,5 @@
 """Formats a statistics report for `top`: warnings, a table of members and a table of requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from textwrap import wrap
 

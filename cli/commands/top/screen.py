@@ -1,7 +1,5 @@
 """Runs `top` in full-screen mode, and redraws the screen until the user quits."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

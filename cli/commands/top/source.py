@@ -1,7 +1,5 @@
 """Fetches the statistics that `top` displays, and fails over to another node if the current one stops responding."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

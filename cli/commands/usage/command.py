@@ -1,7 +1,5 @@
 """The `usage` command, which shows what takes the space in a store."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import click

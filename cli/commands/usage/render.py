@@ -1,7 +1,5 @@
 """Prints a usage report as JSON or as two tables."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cli.commands.usage.report import UsageReport

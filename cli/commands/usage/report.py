@@ -1,7 +1,5 @@
 """Adds up the pages of a store's usage, and keeps only the largest folders in memory."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.usage import Amount, Folder, UsagePage
 
 

@@ -1,7 +1,5 @@
 """The options of `kvstore verify`, and the mode that checks an existing history file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

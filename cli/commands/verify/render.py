@@ -4,8 +4,6 @@ The first line of stdout is only the verdict. JSON is printed only on request, e
 scripts read the exit code or the first line. A violation is also written to an HTML timeline.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """The modes of `kvstore verify` that record a new history (--endpoints and --local), and their final report."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """The client with which administrative commands discover a cluster's members and query each node directly."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace

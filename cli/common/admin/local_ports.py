@@ -1,7 +1,5 @@
 """The port option and the port check for commands that start a cluster on this machine (`dev` and `demo`)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

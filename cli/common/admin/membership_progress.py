@@ -1,7 +1,5 @@
 """Text that describes the progress of a membership change, for `kvstore status` and `kvstore cluster`."""
 
-from __future__ import annotations
-
 from kvstore.cluster.rebalancing.outcomes import ChangeProgress
 
 _ACTIVE_PHASES = {

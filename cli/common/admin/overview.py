@@ -4,8 +4,6 @@ The types declare only the fields that commands act on. Fields that a response m
 client's routing table (`backends/cluster/routing/table.py`) decodes other fields, and checks them strictly.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

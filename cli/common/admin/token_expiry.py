@@ -1,7 +1,5 @@
 """Warns about access tokens that expire soon or have just expired."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Creates and loads the key file that `--encryption-key-file` names."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

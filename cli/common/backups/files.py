@@ -1,7 +1,5 @@
 """Helpers that `backup`, `restore` and `copy` share for verifying backup files and reporting on them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path

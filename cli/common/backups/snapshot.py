@@ -1,7 +1,5 @@
 """Takes a snapshot of a cluster and writes it to a backup file. Both `backup` and `copy` use this module."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path

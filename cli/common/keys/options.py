@@ -1,7 +1,5 @@
 """The options of the commands that read and write keys (versions, TTLs, fencing tokens), and their parsing."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping
 from typing import Any

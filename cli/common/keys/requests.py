@@ -1,7 +1,5 @@
 """Sends the requests of the commands that read and write keys."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Formats and prints the results of the commands that read and write keys."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager

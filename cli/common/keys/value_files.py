@@ -1,7 +1,5 @@
 """Reads the value for a write from an argument, a file or stdin, and saves the value of a read to a file."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

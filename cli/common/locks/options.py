@@ -1,7 +1,5 @@
 """The arguments and options that the `lock` and `elect` commands share, and their parsing."""
 
-from __future__ import annotations
-
 import getpass
 import math
 import os

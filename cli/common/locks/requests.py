@@ -4,8 +4,6 @@ An election is a lock under another name: the leader is the lock's holder, and t
 functions take a `subject`, which is LOCK or LEADERSHIP and precedes the lock's name in messages.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Literal

@@ -15,8 +15,6 @@ Windows has neither process groups nor signals that can be forwarded. The consol
 and terminating the command kills it and its descendants immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

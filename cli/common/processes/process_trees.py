@@ -1,7 +1,5 @@
 """Finds the running descendants of processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

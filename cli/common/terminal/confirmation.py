@@ -1,7 +1,5 @@
 """Asks the user before a command changes data."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -1,7 +1,5 @@
 """Prints the error that ends a command on stderr: as text, or with `-o json` as one line of JSON."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

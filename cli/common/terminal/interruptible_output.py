@@ -1,7 +1,5 @@
 """A raw output stream that lets Ctrl-C stop a command whose reader has stalled, such as a pager."""
 
-from __future__ import annotations
-
 import io
 import os
 import select

@@ -3,8 +3,6 @@
 Data is printed as a table if stdout is a terminal and as JSON otherwise, unless `-o` selects the format.
 """
 
-from __future__ import annotations
-
 import codecs
 import errno
 import io

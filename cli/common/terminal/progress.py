@@ -1,7 +1,5 @@
 """Shows the progress of a long command on stderr, as a bar in a terminal or as occasional lines otherwise."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import time

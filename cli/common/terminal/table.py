@@ -1,7 +1,5 @@
 """Lays out a text table so that no line is wider than the screen and no text is cut off. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 

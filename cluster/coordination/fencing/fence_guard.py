@@ -11,8 +11,6 @@ in its cache. Before tombstones with tokens are purged, each member evicts the o
 the proposals that have already passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.cluster.coordination.fencing.granted_fences import GrantedFences

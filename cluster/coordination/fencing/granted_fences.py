@@ -8,8 +8,6 @@ A token that is too old to be in the register is passed on, and the key decides.
 is rejected, and so is one that is retired (model/locks/forgetting.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from typing import assert_never

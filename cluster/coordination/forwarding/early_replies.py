@@ -5,8 +5,6 @@ write, and the coordinator uses that reply once the witness has the write too (p
 primary's ordinary reply follows in any case, so nothing is lost if either step fails.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

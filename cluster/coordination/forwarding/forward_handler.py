@@ -6,8 +6,6 @@ the coordinator has reported an unknown outcome, and applying the write later wo
 The writes of one message that finish in the same event loop iteration share a reply. None waits for a slower one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import chain

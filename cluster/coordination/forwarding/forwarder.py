@@ -8,8 +8,6 @@ A primary can reject a message as a whole for a reason that concerns only one of
 passed. None of the writes has started then, so they are sent to the same primary again, in separate messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import repeat

@@ -7,8 +7,6 @@ soon as that node seems to be down or its disk hangs. A retry-safe write moves o
 one heartbeat.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial

@@ -7,8 +7,6 @@ A replica's copy counts even if it is not on disk yet. A majority has already st
 to show that this replica has accepted nothing newer.
 """
 
-from __future__ import annotations
-
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.intents import Unconfirmed
 

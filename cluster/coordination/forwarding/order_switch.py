@@ -8,8 +8,6 @@ Nodes learn of a change at slightly different times. So that a key does not get 
 has its peers pause and finish their proposals. As with every handoff, the waits are short and safety needs none.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

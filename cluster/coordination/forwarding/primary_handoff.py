@@ -8,8 +8,6 @@ while the old primary finishes its proposals, and the old primary redirects any 
 The handoff only prevents unknown outcomes and is not needed for safety, so every wait in it is short.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from contextlib import contextmanager

@@ -8,8 +8,6 @@ copies, or the write that a weak read saw has failed. The client then gets a spe
 help.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from msgspec.structs import replace

@@ -7,8 +7,6 @@ clock, and no later change of members affects it. Nothing is stored on disk, so 
 Only requests start strong reads, so the background refreshes of a key end when its readers stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable

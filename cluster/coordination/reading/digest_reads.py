@@ -9,8 +9,6 @@ It is safe that this node reads its own replica first, because both replicas are
 before it ended.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, HasDeadline, ProtocolContext

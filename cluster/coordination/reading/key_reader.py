@@ -6,8 +6,6 @@ protocol/reader.py has the algorithms, and digest_reads.py has the fast path of 
 how a read finds the weak writes that no record shows.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial

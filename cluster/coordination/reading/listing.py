@@ -14,8 +14,6 @@ Keys that begin with a NUL byte are internal (locks and votes), and no applicati
 internal keys unless its prefix begins with NUL.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ With a delimiter, all keys whose rest after the prefix contains the delimiter fo
 once, as the common prefix of its keys, and then continues behind the subtree without reading the rest of it.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 from kvstore.cluster.coordination.reading.range_comparison import MergedBlock

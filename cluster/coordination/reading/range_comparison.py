@@ -4,8 +4,6 @@ There are two ways. If the digests of a quorum are equal, those replicas hold th
 block, so the rows of one of them are the result. Otherwise the replicas' ballots are compared key by key.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING

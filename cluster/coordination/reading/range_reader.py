@@ -7,8 +7,6 @@ thousand keys are ever compared one by one. Digests save sending every row from 
 in Python, which would make listings and backups much slower.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import NamedTuple

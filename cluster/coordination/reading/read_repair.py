@@ -6,8 +6,6 @@ read's result holds an unmerged weak write or an unfinished strong write. Its re
 replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from kvstore.cluster.coordination.driver import ProtocolContext

@@ -3,8 +3,6 @@
 These queries are not reads. They need no quorum, and they neither commit nor repair anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Literal, NamedTuple

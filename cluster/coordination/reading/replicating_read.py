@@ -4,8 +4,6 @@ A replay needs this if it has a higher `w` than its first attempt, and so does a
 deleted. The record keeps its version, so watches and histories see no change.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

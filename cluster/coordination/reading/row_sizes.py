@@ -3,8 +3,6 @@
 This needs no quorum and changes no record, so it works in the outages in which an operator needs it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

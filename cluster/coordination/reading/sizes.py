@@ -4,8 +4,6 @@ A request of a few bytes can name gigabytes of values. The node that receives it
 decide how much of it may run at once. The sizes are estimates: a concurrent write can change them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence

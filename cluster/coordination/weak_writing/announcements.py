@@ -4,8 +4,6 @@ Such writes do not go through the primary, which skips the prepare only while it
 (fast_path_rules.py). So the first write in a partition goes to the primary's replica before any other replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -8,8 +8,6 @@ A deferred write is a displaced write that this node has acknowledged although n
 at once, and this node's reads show it until then. A replica shows both kinds of write to the reads of all nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable

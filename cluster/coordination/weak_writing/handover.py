@@ -6,8 +6,6 @@ copy all the same, because its own reads must show the write, and it is the node
 During a membership change, only a node that is in both replica sets counts. Either set may be the one that remains.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from itertools import count
 

@@ -20,8 +20,6 @@ The targets of the hints are kept in memory, and the values only on disk. The di
 hint's targets are finished. After a restart those targets get the hint again, which has no effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping

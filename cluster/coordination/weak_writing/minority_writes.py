@@ -5,8 +5,6 @@ The primary of a key may not know of such a *minority write*, and must not give 
 still here after FOLLOW_S is stored as a hint, unless it already is one or is a deferred write.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Remembers when this node had no contact with each peer. Times are ballots, so they compare with versions."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Container, Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A tombstone must not be purged while an older write to its partition is undelive
 component that holds such writes must be able to find a partition's oldest write without scanning the other partitions.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable
 

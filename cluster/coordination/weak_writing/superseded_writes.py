@@ -10,8 +10,6 @@ One node on the loser's side counts the conflict, so the nodes need no messages 
 A node cannot tell a partition from a stopped peer, or from its own downtime or loss of data, so the log names no cause.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 

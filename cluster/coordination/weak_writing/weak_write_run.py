@@ -17,8 +17,6 @@ A write ends in one of these ways:
 A hint never counts as one of several requested copies.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from functools import partial
 from typing import assert_never

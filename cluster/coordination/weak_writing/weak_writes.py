@@ -5,8 +5,6 @@ the other writes of its event loop iteration. Otherwise, or if that round fails,
 (weak_write_run.py), which sends the same accept.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from operator import attrgetter

@@ -15,8 +15,6 @@ Unconditional writes bypass the queue. So do writes that depend only on whether 
 polls for existence does not write again after each conflict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from heapq import heapify, heappop, heappush

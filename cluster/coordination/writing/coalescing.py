@@ -18,8 +18,6 @@ before the writes that will use it are known. When a key has a queue, the primar
 below the ballot that it prepares.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -9,8 +9,6 @@ protocol/acceptor.py). There are two kinds of concurrent writer:
 * A node that coordinates weak or eventual writes. The primary sees those arrive at its own replica (announcements.py).
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from kvstore.cluster.coordination.services import NodeServices

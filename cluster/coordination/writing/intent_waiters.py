@@ -8,8 +8,6 @@ To avoid deadlock, a transaction that has locked other keys does not wait for a 
 waiting for those keys.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import takewhile

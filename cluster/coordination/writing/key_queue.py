@@ -8,8 +8,6 @@ rejected if it would keep the queue long. A queue that is always long has no mor
 of its clients have disconnected by the time their write is proposed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from itertools import islice
 

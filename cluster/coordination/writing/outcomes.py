@@ -1,7 +1,5 @@
 """Turns the result of a Paxos run into the outcome of a write, after waiting for extra replicas if required."""
 
-from __future__ import annotations
-
 from typing import assert_never
 
 from kvstore.cluster.coordination.driver import ProtocolContext, ProtocolDriver

@@ -12,8 +12,6 @@ A lease never becomes false, so it may be delayed for any time. Renewing it cost
 only while a borrower asks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

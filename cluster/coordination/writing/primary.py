@@ -18,8 +18,6 @@ A plain put does not depend on the current value, so it needs no prepare to read
 an unknown outcome, whereas a rejected prepare has changed nothing. So the primary prepares first under contention.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import islice

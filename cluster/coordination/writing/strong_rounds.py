@@ -4,8 +4,6 @@ rounds.py sends one message for many keys and counts the votes. The classes here
 report its outcome, send its accept, or run Paxos again on its own.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Protocol

@@ -16,8 +16,6 @@ Any put that does not read the log also erases the results in it, so a retry of 
 outcome. A put therefore reads the record of a key that has recent request ids, even if the put has no id itself.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from kvstore.cluster.coordination.writing.ownership_lease import OwnershipLeases

@@ -8,8 +8,6 @@ which means that the whole store refuses them. The store keeps one number for th
 Time decides when it is raised, but plays no part in the refusal.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kvstore.cluster.model.locks.state import LockState

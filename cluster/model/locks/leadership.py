@@ -1,7 +1,5 @@
 """The part of a lock's state that the observers of an election see."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cluster.model.locks.state import LockState

@@ -9,8 +9,6 @@ lease ends for the holder first, however long messages take. This follows Gray a
 but needs no allowance for clock offset, because only the rates of the clocks matter.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from kvstore.cluster.model.locks.state import GrantId, LockGrant, LockState

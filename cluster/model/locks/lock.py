@@ -8,8 +8,6 @@ permit is free, or if it replaces a grant whose lease has expired (lease_tracker
 Synchronization" (1991), shows that such a read-modify-write register can implement any shared object.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 

@@ -11,8 +11,6 @@ NoDiskSpace           No.
 Unknown               Possibly, now or later. A grant that reached no client is released.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Protocol
 

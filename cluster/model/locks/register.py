@@ -8,8 +8,6 @@ implementations:
 - In the file backend, a register is a row of a SQLite file that several processes on one host share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -11,8 +11,6 @@
 - *Permits* is the maximum number of simultaneous holders: 1 for a lock, more for a semaphore (Dijkstra, 1965).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import lru_cache
 from hashlib import blake2b

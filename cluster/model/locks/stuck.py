@@ -1,7 +1,5 @@
 """Decides whether the holder of a lock may be stuck. The console and the command line show the result."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.locks.outcomes import HolderStatus, LockStatus
 
 OVERDUE_SHARE = 0.4

@@ -5,8 +5,6 @@ register that already holds a winner is never changed. If the winning proposal h
 at expiry_ms(), and the vote is then undecided again.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cluster.model.locks.register import Register

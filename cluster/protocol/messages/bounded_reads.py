@@ -1,7 +1,5 @@
 """The messages with which an erasure reaches the results that nodes have cached for bounded reads."""
 
-from __future__ import annotations
-
 import msgspec
 
 

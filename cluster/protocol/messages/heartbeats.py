@@ -3,8 +3,6 @@
 Heartbeats detect failed peers, sick members, clock skew, and nodes that have lost their stored state.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cluster.protocol.messages.tokens import CopyVersion

@@ -7,8 +7,6 @@ the client is connected to. The *lock manager* runs on the primary of the lock's
     manager to proxy    LockConfirm, LockOffer, CollectWaiters
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """The messages with which a node asks the members about their outboxes."""
 
-from __future__ import annotations
-
 import msgspec
 
 

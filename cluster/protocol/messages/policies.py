@@ -1,7 +1,5 @@
 """The messages with which nodes put a changed policy into force, and exchange the usage of quotas."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cluster.model.quotas import Usage

@@ -1,7 +1,5 @@
 """The messages with which a node reads a block of a key range from a replica. storage/ranges.py has their contents."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from kvstore.storage.ballot import Ballot

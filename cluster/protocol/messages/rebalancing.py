@@ -1,7 +1,5 @@
 """The messages between nodes for membership changes (the cluster.rebalancing package)."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 import msgspec

@@ -1,7 +1,5 @@
 """The messages with which a node reaches a peer through a third member (link/relay.py)."""
 
-from __future__ import annotations
-
 import msgspec
 
 

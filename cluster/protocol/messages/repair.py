@@ -5,8 +5,6 @@ With P partitions, a partition has a number from 0 to P-1, and a hash tree leaf 
 one byte string.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.storage.ballot import Ballot

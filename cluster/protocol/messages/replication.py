@@ -8,8 +8,6 @@ Messages are encoded as msgpack arrays, so tags and field order must not change.
 the frame except an UnderEpoch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import ClassVar, final
 

@@ -1,7 +1,5 @@
 """The messages that a node sends to all members to take or read a snapshot (the cluster.snapshots package)."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import ClassVar
 

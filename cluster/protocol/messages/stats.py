@@ -1,7 +1,5 @@
 """The messages with which a node collects the recent statistics of other members for `/v1/stats`."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cluster.model.hot_keys import UseEstimate

@@ -1,7 +1,5 @@
 """The messages with which members pass on their copies of the token table (tokens/lease.py)."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """The messages that collect the spans of a slow or traced request from other nodes (the cluster.tracing package)."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 import msgspec

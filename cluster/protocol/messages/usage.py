@@ -1,7 +1,5 @@
 """The messages with which a node reads the sizes of a replica's rows."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

@@ -1,7 +1,5 @@
 """The messages with which a node that serves watches follows all members' changes (the cluster.watching package)."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.storage.record import NonNegativeInt64, Record

@@ -5,8 +5,6 @@ already committed. A replica that holds a newer record counts as a copy, since t
 this one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 from kvstore.cluster.model.changes import FORCED_READ_BACK

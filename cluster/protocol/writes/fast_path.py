@@ -3,8 +3,6 @@
 Each function returns the same message that Proposer.run() would send first.
 """
 
-from __future__ import annotations
-
 from kvstore.cluster.model.changes import LOWEST_BALLOT, Compute, PutChange, is_unconditional_put
 from kvstore.cluster.model.intents import AllowExpiry, TransactionStep, WriteIntent
 from kvstore.cluster.model.locks.state import LOCK_PREFIX

@@ -40,8 +40,6 @@ Correctness depends on these invariants:
 - A prepared ballot is used only while this node's own replica still has the same promise and record (prepared.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from dataclasses import KW_ONLY, dataclass, field
 

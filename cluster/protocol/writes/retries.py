@@ -13,8 +13,6 @@ A refusal is logged like a success, because a delayed attempt could otherwise be
 the write failed. A put that skips the prepare cannot read the log; coordination/writing/unprepared.py makes that safe.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 from msgspec import msgpack

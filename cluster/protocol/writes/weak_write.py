@@ -20,8 +20,6 @@ did not accept the write, the write restarts with a new ballot above that versio
 may still receive it, the write is neither reported as successful nor restarted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Generator
 from dataclasses import KW_ONLY, dataclass
 from typing import assert_never, cast

@@ -6,8 +6,6 @@ write. The coordinator then asks the *witness*, a nearby replica that is usually
 that saves the round trip in which the other votes would travel to the primary and the outcome would travel back.
 """
 
-from __future__ import annotations
-
 from kvstore.cluster.protocol.messages.replication import PeerResult, RecordReply
 
 

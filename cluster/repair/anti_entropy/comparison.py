@@ -16,8 +16,6 @@ A reply is sent only after the data that it describes is on disk, so a peer neve
 failure could still undo.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -9,8 +9,6 @@ A key also differs if both replicas have the same ballot but different fencing t
 the repair gives both replicas the tokens of both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from math import inf
 from typing import NamedTuple

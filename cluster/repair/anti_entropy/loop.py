@@ -5,8 +5,6 @@ done twice. The other node takes over if it has received no comparison for a whi
 only one direction. After an outage, each node that noticed it starts a catch-up: comparisons that skip all delays.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Container, Iterable

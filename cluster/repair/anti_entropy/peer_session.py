@@ -1,7 +1,5 @@
 """Sends the requests of one anti-entropy comparison, and counts the bytes that they transfer."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cluster.coordination.services import NodeServices

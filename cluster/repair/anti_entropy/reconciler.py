@@ -8,8 +8,6 @@ the fencing tokens differ, the record is sent with the tokens of both replicas. 
 nothing but merge the tokens.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

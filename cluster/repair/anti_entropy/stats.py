@@ -1,7 +1,5 @@
 """The counters and per-peer results of anti-entropy, which the status page and the metrics report."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from typing import NamedTuple

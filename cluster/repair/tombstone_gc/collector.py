@@ -3,8 +3,6 @@
 The package's __init__.py describes the four steps of the protocol, and why each is needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A purge needs all members, and must wait for a key's fencing tokens. A tombstone
 the same proposal as for a strong read of an expired value, so a value that was renewed in the meantime stays.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 model/locks/forgetting.py has the rules. Retiring is safe at any time, so a purge that then fails does no harm.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress

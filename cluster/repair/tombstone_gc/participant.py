@@ -1,7 +1,5 @@
 """A member's side of tombstone garbage collection (GC): it guards against late old writes, then purges tombstones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import structlog

@@ -1,7 +1,5 @@
 """Pure functions that decide up to which ballot (the GC watermark) tombstones can safely be purged."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX

@@ -7,8 +7,6 @@ other keys have set all of its bits, a new key is looked up on disk as if there 
 key in 3,000 with a million keys, and to one in 100 with ten million. Purged keys count until the next refill.
 """
 
-from __future__ import annotations
-
 import asyncio
 import mmap
 from collections.abc import Collection, Iterable

@@ -7,8 +7,6 @@ The filter is a Bloom filter with one hash function. A key is added when it leav
 it had one on disk when the filter was last filled. A clear bit therefore proves that the value is small.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.cluster.replica.filters.refills import RefillSchedule

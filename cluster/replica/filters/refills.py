@@ -4,8 +4,6 @@ A Bloom filter cannot remove a key. Under ever new names, as in a queue, all its
 would read the disk. A filter is therefore rebuilt from the keys that still exist, while the old one stays in use.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from math import inf

@@ -1,7 +1,5 @@
 """The bodies of POST /v1/watch/compare. cluster/model/key_digests.py defines the hashes in them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise
 from typing import Annotated, Literal

@@ -9,8 +9,6 @@ A copy keeps a *source record* in its target, which holds its latest mark. The s
 A store's *promotion* says whether it rejects the writes of copies.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 from typing import Annotated
 

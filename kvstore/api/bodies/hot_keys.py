@@ -1,7 +1,5 @@
 """The JSON response of `GET /v1/stats/keys`, shared by the server and its clients."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cluster.model.hot_keys import NameKind

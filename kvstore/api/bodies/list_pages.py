@@ -4,8 +4,6 @@ A page of a thousand values takes several times longer to write and to read as J
 for UTF-8 and escaped.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from kvstore.storage.live_row import LiveRow

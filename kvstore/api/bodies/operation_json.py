@@ -5,8 +5,6 @@ with them, and the OpenAPI schemas are generated from them. The `description` of
 documentation, and `{"use": NAME}` refers to a shared schema under `parts` in kvstore/server/http/openapi.json.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, defstruct

@@ -1,7 +1,5 @@
 """Converts the settings of a policy to their JSON form."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.api.parsers.durations import shortest_duration_text

@@ -1,7 +1,5 @@
 """The wire format of POST /v1/calls, with which a client bundles several concurrent API calls into one HTTP request."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

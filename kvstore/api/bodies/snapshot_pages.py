@@ -1,7 +1,5 @@
 """The pages in which a node sends a snapshot, and the handling of transactions that were running when it was taken."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import Struct

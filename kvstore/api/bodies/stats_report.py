@@ -1,7 +1,5 @@
 """The JSON response of `GET /v1/stats`, shared by the server and its clients."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

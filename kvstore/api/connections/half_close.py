@@ -3,8 +3,6 @@
 Such a client still waits for its responses (RFC 9112, section 9.6), but aiohttp would close the connection at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from aiohttp import web

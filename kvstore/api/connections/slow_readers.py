@@ -1,7 +1,5 @@
 """Disconnects a client that has stopped reading its response. A client that reads slowly stays connected."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import suppress

@@ -3,8 +3,6 @@
 An error carries the classification in its field `connection_problem`. The field is absent if the endpoint is just down.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -3,8 +3,6 @@
 The HTTP server and the file and engine backends share this module, so that they all report a failure in the same words.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from datetime import UTC, datetime

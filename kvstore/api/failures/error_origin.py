@@ -4,8 +4,6 @@ Only a node knows whether it has applied a write. A proxy may respond with an er
 for example with 503 when its connection to the node breaks.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 PROBLEM_TYPE_PREFIX = "urn:kvstore:"

@@ -1,7 +1,5 @@
 """The errors that mean "try again later". Code that catches fewer or more of them says why."""
 
-from __future__ import annotations
-
 from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
 
 READ_OUTAGES = (Unavailable, NoNodeReachable, ReadFailed)

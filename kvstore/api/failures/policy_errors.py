@@ -1,7 +1,5 @@
 """The errors for writes that the history or the size limit of a policy forbids. Each names the policy's prefix."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.errors import BadRequest, TooLarge

@@ -1,7 +1,5 @@
 """Replaces the advice in errors about a lack of space, for callers who would lose data by following it."""
 
-from __future__ import annotations
-
 from kvstore.errors import DiskFull, KvstoreError, QuotaExceeded
 
 _KEEP_HISTORY = "Do not erase the history or remove its policy, because it may hold the only copy of the old values."

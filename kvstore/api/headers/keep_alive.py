@@ -3,8 +3,6 @@
 A proxy sends the requests of different clients over one connection, so the next request may be another user's.
 """
 
-from __future__ import annotations
-
 from aiohttp import hdrs, web
 
 

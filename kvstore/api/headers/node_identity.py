@@ -4,8 +4,6 @@ A client asks for them in `GET /livez`, to check who is listening at an address 
 It also asks when it opens an event stream, to tell a revoked token from a cluster that has lost its data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

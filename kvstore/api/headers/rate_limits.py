@@ -1,7 +1,5 @@
 """What the client and the server share about the rate limits of access tokens."""
 
-from __future__ import annotations
-
 from kvstore.errors import KvstoreError, Overloaded
 
 RATE_LIMITED = "rate-limited"

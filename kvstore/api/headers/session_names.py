@@ -4,8 +4,6 @@ The cipher is AES-SIV, which needs no nonce and adds only its tag. A node derive
 (kvstore/server/http/pipeline/sessions.py).
 """
 
-from __future__ import annotations
-
 import zlib
 from typing import TYPE_CHECKING
 

@@ -13,8 +13,6 @@ are encrypted, and split over leading entries that repeat the digest of the firs
 one counts, so the previous release reads the same versions and drops the names.
 """
 
-from __future__ import annotations
-
 import struct
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """What clients and nodes agree on for progress requests, which cluster/watching/progress.py explains."""
 
-from __future__ import annotations
-
 import os
 
 WATCH_ID = "KV-Watch"

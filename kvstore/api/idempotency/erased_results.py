@@ -1,7 +1,5 @@
 """The error that a retry gets in place of a stored result whose value was erased from its key's history."""
 
-from __future__ import annotations
-
 from kvstore.errors import OutcomeUnknown
 
 

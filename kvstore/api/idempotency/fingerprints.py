@@ -8,8 +8,6 @@ wrote have an obsolete 16-byte hash in the first field. Those of 0.1.0 have only
 The first field must not stay empty, because a node treats transactions with equal first fields as retries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from hashlib import blake2b

@@ -4,8 +4,6 @@ A missing record means "not applied" only while the record of an earlier attempt
 therefore carries its creation time. On an engine such as etcd, it names the lease of its record.
 """
 
-from __future__ import annotations
-
 import os
 import re
 

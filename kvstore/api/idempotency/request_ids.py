@@ -3,8 +3,6 @@
 cluster/protocol/writes/retries.py explains how a request id makes a write safe to retry.
 """
 
-from __future__ import annotations
-
 import re
 
 from kvstore.api.paths import GENERATED_KEY_PREFIX

@@ -6,8 +6,6 @@ would be applied again. The key itself carries the checksum, because another pro
 The last 12 of the key's 32 random digits become a marker and the checksum, so nodes of every release can parse the key.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 from kvstore.api.paths import GENERATED_KEY_PREFIX, is_generated_key

@@ -4,8 +4,6 @@ The parsers raise ValueError. Except for parse_endpoints() and parse_file_addres
 "the address must be HOST:PORT", which the caller appends to the name of the invalid setting.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

@@ -1,7 +1,5 @@
 """Parses and formats durations such as `250ms`, `2s`, `1.5m`, `1h30m` and `7d`."""
 
-from __future__ import annotations
-
 import re
 
 UNIT_SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}

@@ -1,7 +1,5 @@
 """Parses the server-sent events that a node streams to a watch or to the observer of an election."""
 
-from __future__ import annotations
-
 EventFields = dict[bytes, bytes]
 """The fields of one event by name, such as `id` and `data`. A comment has the empty name."""
 

@@ -4,8 +4,6 @@ A file may be UTF-8 or UTF-16, with a byte order mark and any line endings. The 
 about the file, which the caller appends to the file's name.
 """
 
-from __future__ import annotations
-
 import codecs
 import gzip
 import io

@@ -5,8 +5,6 @@ systemd pass on. For other input they raise ValueError. The message is a clause 
 false", which the caller appends to the name of the invalid setting.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """Finds the effects of a policy change that make writes fail, given the policies of nested prefixes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec import Struct

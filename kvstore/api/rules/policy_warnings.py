@@ -1,7 +1,5 @@
 """Describes the losses for which a policy change is refused, and the settings that nested policies hide."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

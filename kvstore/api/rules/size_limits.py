@@ -3,8 +3,6 @@
 The limits count the bytes of the values, not the bytes of their JSON or base64 encoding.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from kvstore.api import limits

@@ -4,8 +4,6 @@ The scan goes through the stored keys in byte order, so its cursor is a key. His
 application keys that they belong to, which lets a client finish each folder before the next one begins.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Each function raises BadRequest, or a subclass of BadRequest, if its input is in
 validated value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import floor
 from typing import Any, get_args

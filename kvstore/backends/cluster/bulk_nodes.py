@@ -1,7 +1,5 @@
 """Sends the requests of a bulk transfer, such as an import, which a rate limit must slow down but not end."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The marks, source records and promotion of `kvstore copy` in a cluster, which has a route for each."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Sends the requests for history and policies to a cluster, and decodes the responses."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from typing import Any

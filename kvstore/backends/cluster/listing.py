@@ -1,7 +1,5 @@
 """Requests one page of a listing or a count from a cluster, and decodes it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -9,8 +9,6 @@ because the connection broke or the call was cancelled, the token may hold the l
 orphaned tokens are released in the background, and so is a token whose release failed.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import lru_cache, partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Describes one request to a cluster: what to send, and whether a retry is safe if the response is lost."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct

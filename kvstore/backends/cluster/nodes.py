@@ -3,8 +3,6 @@
 The package `pool` chooses the nodes, and the package `retries` makes the attempts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

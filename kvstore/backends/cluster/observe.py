@@ -1,7 +1,5 @@
 """Streams the leaders of an election from a cluster, with the failover of a watch."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, closing
 from urllib.parse import quote

@@ -4,8 +4,6 @@ A call stops waiting some time before its deadline. Otherwise an overloaded clie
 is about to time out, and nearly every request would end with an unknown outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A node goes on checking the secret with which a long request began. After a rota
 request again, before the old secret ends. A mirror need not do so, because its progress requests carry the new secret.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress

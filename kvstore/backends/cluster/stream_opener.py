@@ -1,7 +1,5 @@
 """Opens the event streams of watches, with failover. An observer of an election counts as a watch here."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext

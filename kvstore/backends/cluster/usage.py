@@ -1,7 +1,5 @@
 """Requests one page of a cluster's usage."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.api.paths import USAGE

@@ -1,7 +1,5 @@
 """Streams change events from a cluster. If the stream from one node breaks, the watch resumes at the next node."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial

@@ -4,8 +4,6 @@ The first request finds the ranges of buckets whose digests differ. Further ones
 and get the keys that do not match. Each request stands alone, so a proxy may send it to any node.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable
 from functools import partial

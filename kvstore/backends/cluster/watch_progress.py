@@ -1,7 +1,5 @@
 """Sends the progress requests that prove a client's mirrors to be current. The streams from one node share them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

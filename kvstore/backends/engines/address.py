@@ -1,7 +1,5 @@
 """Parses an address of the form `NAME://[USER:PASSWORD@]HOST[:PORT],...`, and finds the engine that NAME refers to."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 Chunks run concurrently, but operations on the same key run in the order of the batch.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from copy import copy

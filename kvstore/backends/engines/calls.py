@@ -1,7 +1,5 @@
 """Timeouts and retries for requests to an engine. An engine makes one attempt per request, and this module retries."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The marks, source records and promotion of `kvstore copy` in an engine, which are keys under the reserved prefix."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial

@@ -6,8 +6,6 @@ of this package build transactions, locks, watches and everything else on those 
 Engine declares the required members. The protocols after it declare the optional ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol, cast, runtime_checkable
 

@@ -1,7 +1,5 @@
 """The engine for etcd 3.4 and later, which talks to etcd's JSON gateway over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import math

@@ -3,8 +3,6 @@
 The gateway writes bytes as base64 and numbers as strings, and omits every field that is zero or empty.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import suppress

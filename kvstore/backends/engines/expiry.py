@@ -5,8 +5,6 @@ expiry time in the value's metadata (layout.py) therefore decides whether the va
 space.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -9,8 +9,6 @@ record is deleted, but no attempt can commit any more either. A generated key na
 retry in another call.
 """
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 from typing import Annotated, Any

@@ -8,8 +8,6 @@ without the metadata therefore invalidates the metadata. Any change to this layo
 needs a new version in layout_version.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import blake2b
 from urllib.parse import quote, unquote

@@ -3,8 +3,6 @@
 A store without the version key has version 1.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

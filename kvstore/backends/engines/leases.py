@@ -1,7 +1,5 @@
 """Obtains leases from an engine, and shares them between keys because creating a lease costs as much as a commit."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ has ended when its claim is gone. The claims without a grant form the queue, in 
 the first waiter in the queue may take the lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Collection, Iterable

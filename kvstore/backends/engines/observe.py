@@ -1,7 +1,5 @@
 """Follows an election on an engine, by applying the engine's stream of changes to a copy of the lock's keys."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 from dataclasses import replace

@@ -4,8 +4,6 @@ An engine is always strong, so the settings change nothing there. They are store
 store, and so that a copy carries them. Each client writes directly, so nothing could enforce the other settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NoReturn
 

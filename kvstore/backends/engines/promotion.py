@@ -1,7 +1,5 @@
 """Makes the commits of `kvstore copy` conditional on the engine not being promoted."""
 
-from __future__ import annotations
-
 from kvstore.api.bodies.copy_state import Promotion
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.engine import Cell

@@ -4,8 +4,6 @@ A commit can check only that a key is absent, and not that it has been absent al
 if RETIRED was written after it. That fails every delayed commit which was computed before the key existed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Reads values from an engine together with their metadata, and assembles the pages of a listing."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -6,8 +6,6 @@ newest revision wrote. Each change updates the fingerprint in constant time and 
 a revision, it reads the prefix at that revision and compares the two fingerprints.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import NamedTuple

@@ -7,8 +7,6 @@ The search scans ever larger ranges below the end, until one of them contains ke
 binary search narrows it down. No scan reads values, and the number of scans grows with the logarithm of the key count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 
 from kvstore.backends.engines.engine import Found

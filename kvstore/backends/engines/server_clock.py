@@ -4,8 +4,6 @@ All clients of an engine write and check expiry times by the engine's clock. A c
 neither hides values that are still valid nor writes values that other clients consider expired.
 """
 
-from __future__ import annotations
-
 from email.utils import mktime_tz, parsedate_tz
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """The Store implementation for etcd and other engines, built only on the Engine interface in engine.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AsyncExitStack, suppress

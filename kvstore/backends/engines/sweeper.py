@@ -4,8 +4,6 @@ A commit starts one step in the background, for which close() waits. The engine 
 even processes that write only once complete it. Each user has its own sweep, of the keys that it may read.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ A record about a key, a lock or a vote ends with its name, so a permission for a
 records and the position of the sweep can name any key, so each user has its own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from urllib.parse import quote
 

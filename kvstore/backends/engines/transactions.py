@@ -5,8 +5,6 @@ none of those keys has changed. After a conflict it starts again. An uncondition
 and Robinson, "On optimistic methods for concurrency control" (1981).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

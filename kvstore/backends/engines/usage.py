@@ -1,7 +1,5 @@
 """Measures the usage of an engine. An engine reports no sizes, so every value is fetched."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Votes on an engine. As for values (expiry.py), the stored time ends a TTL, and a lease only frees the space."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.backends.engines import layout

@@ -5,8 +5,6 @@ more events of the same revision follow. The last two parts let a resumed watch 
 restore_detection.py). A saved id that lacks those parts is accepted without the check.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress

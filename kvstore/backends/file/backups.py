@@ -1,7 +1,5 @@
 """Reads the contents of a file at one moment for a backup, and restores a backup into an empty file."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, closing
 from functools import partial

@@ -4,8 +4,6 @@ All processes of a host share one monotonic clock until the next boot, unless th
 timestamp that one process has stored is therefore meaningful only to processes with the same clock id.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import sys

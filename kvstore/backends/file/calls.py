@@ -1,7 +1,5 @@
 """Runs the transactions of one client call on a shared file, and raises the errors that a cluster would raise."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The marks, source records and promotion of `kvstore copy` in a shared file, which are rows of its internal table."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -7,8 +7,6 @@ An expired value is always deleted from the file before it is reported as absent
 the system clock were set back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any

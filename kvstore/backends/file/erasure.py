@@ -1,7 +1,5 @@
 """Erases the old values that a file keeps outside the histories: in its change log, idempotency records and journal."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
 

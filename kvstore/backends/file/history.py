@@ -1,7 +1,5 @@
 """Reads and erases the history in a shared file, and changes its policies. policies.py records the history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta

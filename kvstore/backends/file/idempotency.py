@@ -8,8 +8,6 @@ is a copy of the fingerprint, or an obsolete hash (see api/idempotency/fingerpri
 name contains the expiry time.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Callable
 from hashlib import blake2b

@@ -4,8 +4,6 @@ As in entries.py, an expired value is deleted from the file before it is reporte
 read transaction raise NeedsWriteTransaction when they meet one.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from kvstore.api.failures.policy_errors import history_needs_strong_error

@@ -10,8 +10,6 @@ free or a lease has expired, so lost metadata or a queue of dead waiters only co
 readings of one monotonic clock, and those from a different clock are discarded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

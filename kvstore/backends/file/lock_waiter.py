@@ -4,8 +4,6 @@ A poll takes no write lock. A waiter writes to the file only when an attempt is 
 so even a hundred waiters hardly slow down the holder.
 """
 
-from __future__ import annotations
-
 import random
 
 from kvstore.api.failures.error_mapping import lock_held_error

@@ -4,8 +4,6 @@ The change log has the leaders between two polls. The lock's row adds what is no
 a leader that was stored without a log entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 

@@ -4,8 +4,6 @@ Policies and histories are internal rows in the cluster's format. Every write re
 force for all processes as soon as it is committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Enforces the quotas of a shared file. A write is checked in its own transaction, so the check is exact."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from kvstore.api.failures.error_mapping import quota_error

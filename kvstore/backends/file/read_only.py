@@ -1,7 +1,5 @@
 """Reads a shared file without changing a byte of it, for `kvstore copy`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 

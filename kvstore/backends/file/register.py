@@ -4,8 +4,6 @@ The lock and vote algorithms in cluster/model/locks need only a register that ca
 register is one row of the file, and a change is an exclusive SQLite transaction.
 """
 
-from __future__ import annotations
-
 import math
 
 from msgspec.structs import replace

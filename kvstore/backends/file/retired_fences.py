@@ -1,7 +1,5 @@
 """The row of a shared file that says which fencing tokens are retired (backends/forgetting.py)."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction

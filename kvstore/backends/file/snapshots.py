@@ -4,8 +4,6 @@ A file keeps no old versions, and a reader blocks all writers. A page of a snaps
 tolerate, and a snapshot of several pages succeeds only if the file does not change between them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import closing
 

@@ -4,8 +4,6 @@ Every call on keys runs in one SQLite transaction. Locks and votes use the same 
 the file as their atomic register.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence

@@ -4,8 +4,6 @@ A sweep visits all rows, so it also finds those that no index lists. Each write 
 transaction. The file stores how far the sweep has come, so even processes that write only once complete it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

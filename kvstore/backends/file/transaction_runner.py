@@ -6,8 +6,6 @@ SQLite does not grant its locks in order of arrival. The pauses between retries 
 shorter the longer a caller has waited, so that no caller starves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

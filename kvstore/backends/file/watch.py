@@ -1,7 +1,5 @@
 """Watches a shared file by polling its change log, because a write by another process sends no notification."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator
 from functools import partial

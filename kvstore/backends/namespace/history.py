@@ -1,7 +1,5 @@
 """The history and the policies of a namespace. Applications never see the cursors, so those keep their full names."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kvstore import values

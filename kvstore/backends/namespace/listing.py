@@ -1,7 +1,5 @@
 """Converts the bounds, the cursors and the pages of a listing in a namespace."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kvstore.backends.arguments import to_list_options

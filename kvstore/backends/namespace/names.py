@@ -3,8 +3,6 @@
 The name that equals the prefix lies outside the namespace, because its relative name would be empty.
 """
 
-from __future__ import annotations
-
 import copy
 from hashlib import sha256
 from types import TracebackType

@@ -3,8 +3,6 @@
 Every method is written out, so that a method that is added to Store cannot reach the backend without the prefix.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing

@@ -4,8 +4,6 @@ async with client.lock("reports", ttl=10) as lock:    # The lease is renewed in 
     await client.put("report", text, fence=lock)      # The store rejects this if a later holder has used the key.
 """
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Callable, Coroutine

@@ -8,8 +8,6 @@ acquisitions their caller means. The object refuses to acquire again while anoth
 previous acquisition, even if its lease has expired.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

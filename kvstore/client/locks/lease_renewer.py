@@ -9,8 +9,6 @@ The holder cannot detect a machine that sleeps with its clock stopped, or a paus
 The fencing token protects against those cases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

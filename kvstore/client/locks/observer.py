@@ -1,7 +1,5 @@
 """The observers of an election, in their asynchronous and synchronous forms."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections import deque

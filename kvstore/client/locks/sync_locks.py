@@ -7,8 +7,6 @@ A thread cannot be cancelled, so the loss of a lock does not interrupt the block
 call with `fence=lock` raise LockLost, and so does leaving the block.
 """
 
-from __future__ import annotations
-
 import threading
 from functools import partial
 from typing import Any, Self

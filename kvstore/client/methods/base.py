@@ -1,7 +1,5 @@
 """What the methods of clients and sessions share: the default call options, and access to the backend."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

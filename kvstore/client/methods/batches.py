@@ -3,8 +3,6 @@
 The synchronous client shows these docstrings too, so they must not assume `await`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence, Sized
 from typing import Any, Unpack, overload
 

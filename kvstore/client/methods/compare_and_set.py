@@ -1,7 +1,5 @@
 """The two ways in which compare_and_set() writes a key on the condition that the key has a given value."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kvstore.backends.store import CallOptions, Store

@@ -1,7 +1,5 @@
 """Tells the caller of prefix_history() where the list of changes may be incomplete."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 

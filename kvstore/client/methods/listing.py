@@ -3,8 +3,6 @@
 A long listing requests larger pages, and requests them ahead of time, so the nodes and the caller work in parallel.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 

@@ -4,8 +4,6 @@ The overloads tell a type checker how a result depends on the arguments, for exa
 has no entry without a value. Each class lists the arguments of one method that do not affect its result's type.
 """
 
-from __future__ import annotations
-
 from typing import TypedDict
 
 from kvstore.values import Consistency, Count, Duration

@@ -3,8 +3,6 @@
 The synchronous client shows these docstrings too, so they must not assume `await`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Relates a result to the full name of its key, so that it can be passed to a client of another namespace."""
 
-from __future__ import annotations
-
 from kvstore.backends.namespace.store import NamespacedStore
 from kvstore.backends.store import Store
 from kvstore.errors import BadRequest

@@ -1,7 +1,5 @@
 """The retry logic of update(), which the synchronous and the asynchronous client share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ The streams of a file and of an engine have the order of the commits. On a clust
 it cannot, as under constant writes to nodes that report no intents, a snapshot listing provides a whole state.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from math import inf

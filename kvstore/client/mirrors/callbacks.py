@@ -1,7 +1,5 @@
 """Calls the `on_change` function of a mirror, apart from the work that keeps the mirror current."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

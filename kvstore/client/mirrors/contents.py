@@ -1,7 +1,5 @@
 """The values in a mirror, and the limit on their size."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from operator import attrgetter

@@ -4,8 +4,6 @@ A watch does not report an erasure, so a mirror with earlier values polls the ga
 After the erasure of a prefix without history, nothing is listed, so all earlier values from before that moment go.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress

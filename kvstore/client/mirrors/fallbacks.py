@@ -4,8 +4,6 @@ Only a read tells the type of a key, and the first read may come after the inval
 some of its predecessors. They are removed with the key, after an erasure, or to stay within the limits below.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ The mirror's age counts from the start of the last check that its backend has co
 backends/events.py). After any failure or reset, the follower starts a new watch and lists the prefix again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

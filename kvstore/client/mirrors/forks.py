@@ -1,7 +1,5 @@
 """Resumes mirrors in forked workers. kvstore/DESIGN.md explains which children count as workers."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

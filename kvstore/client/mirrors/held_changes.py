@@ -6,8 +6,6 @@ event has arrived therefore brings all intents and outcomes of the event's trans
 events of its transactions. See docs/design/protocol.md#atomic-mirrors.
 """
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections import defaultdict
 from collections.abc import Iterable

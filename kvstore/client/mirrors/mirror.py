@@ -1,7 +1,5 @@
 """The mirrors that the client returns, in their asynchronous and synchronous forms."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tells an outage from a slow load, while a mirror that could start from its cache file waits for the store."""
 
-from __future__ import annotations
-
 from kvstore.backends.store import CallOptions, StoreOpener
 from kvstore.errors import BadRequest, KvstoreError, NotAllowed
 from kvstore.scheduling import timers

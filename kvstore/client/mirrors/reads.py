@@ -1,7 +1,5 @@
 """The reads that the asynchronous mirror, the synchronous mirror and their snapshots share."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from math import inf
@@ -70,7 +68,7 @@ class _Lookups(Mapping[str, MirroredValue]):
     @overload
     def get_json[Decoded = Any](self, key: str, type: type[Decoded] = ANY_JSON) -> Decoded | None: ...
     @overload
-    def get_json[Decoded = Any, Default](
+    def get_json[Default, Decoded = Any](
         self, key: str, type: type[Decoded] = ANY_JSON, *, default: Default
     ) -> Decoded | Default: ...
     @overload

@@ -6,8 +6,6 @@ confirm() leads from each of these phases to CONFIRMED. fail(TooLarge) leads fro
 which lasts until the next confirmation or another failure. close() leads from every phase to CLOSED, which is final.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 New contents stay hidden until their first confirmation, because an earlier event can be older than the listing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import inf

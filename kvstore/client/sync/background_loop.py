@@ -10,8 +10,6 @@ A destructor or a signal handler can close an object at any point of any thread.
 starts no thread. It waits for the background thread only where that is safe, and never without a time limit.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ counterpart. Locks, elections, registrations and watches also work between calls
 (background_loop.py).
 """
 
-from __future__ import annotations
-
 import builtins
 import copy
 import os

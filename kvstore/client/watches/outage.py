@@ -1,7 +1,5 @@
 """Tracks whether a watch is connected to its store, and reports an outage that lasts."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable
 

@@ -1,7 +1,5 @@
 """Reads the next batch of a watch in the background, while the application is busy with the previous one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 

@@ -1,7 +1,5 @@
 """The watches that the client returns, in their asynchronous and synchronous forms. See watched_keys.py too."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import weakref

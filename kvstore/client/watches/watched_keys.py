@@ -12,8 +12,6 @@ file or an engine, the snapshot's last version identifies such puts. On a cluste
 before the snapshot, which makes a node send the current state of each key that has changed since.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The cache backend."""
 
-from __future__ import annotations
-
 import copy
 import logging
 import math

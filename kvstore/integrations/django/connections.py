@@ -1,7 +1,5 @@
 """Shares one connection among the cache objects that have the same settings."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ An entry is stored under the key `django-cache/KEY_PREFIX/KEY`, where KEY is the
 integer is stored as decimal digits, so that the store can increment it. Every other value is pickled.
 """
 
-from __future__ import annotations
-
 import hashlib
 import pickle
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each cache has a directory, which exists only while it has records. Keys are has
 JSON for each record. A record never moves, and is removed by overwriting it with spaces, so only writers need a lock.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import os

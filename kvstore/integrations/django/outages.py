@@ -4,8 +4,6 @@ After one call has met an outage, later calls fail at once. A task on the client
 until it works again, so no request has to. The breaker has no lock, which a fork could leave held.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable

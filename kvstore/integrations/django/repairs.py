@@ -5,8 +5,6 @@ Every process that finds a journal repairs it in the background, and repairs a k
 Libraries that invalidate by overwriting an entry, such as django-cachalot, would serve old data without these repairs.
 """
 
-from __future__ import annotations
-
 import atexit
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Recognises the cache entries that hold sessions, for which a failure must never pass as a miss."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, MutableMapping

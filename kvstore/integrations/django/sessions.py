@@ -1,7 +1,5 @@
 """The session engine."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from asgiref.sync import sync_to_async

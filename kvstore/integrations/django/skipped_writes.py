@@ -1,7 +1,5 @@
 """The skipped writes that a cache has yet to repair, wherever they are recorded."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Iterator, Sequence
 

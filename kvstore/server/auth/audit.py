@@ -8,8 +8,6 @@ A write to a hung volume does not fail but blocks. So a thread makes the writes,
 only for a limited time. While the file is behind, lines are queued and responses do not wait for them.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Decides when an operator is warned that an access token expires, and writes that warning to the log."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ Requests with valid tokens are never delayed, because all clients behind a proxy
 client. This module only computes the delays and does no I/O.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 UNDELAYED_FAILURES = 5

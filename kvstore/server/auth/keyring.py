@@ -9,8 +9,6 @@ An offline token is the exception. The node accepts it for weak and eventual req
 since the last successful read, or until a weak read shows that it was revoked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The first use of a secret removes the entries whose grace period has ended, so the token table bounds their number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.server.auth.keyring import Keyring

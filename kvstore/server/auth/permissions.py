@@ -5,8 +5,6 @@ or `app-2`. A prefix that ends in a separator, such as `app/` or `user:`, covers
 prefix covers all keys.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Parses and formats the rate limit of an access token, which is written like `500/s`."""
 
-from __future__ import annotations
-
 import re
 
 RATE_PER_S_MAX = 1_000_000

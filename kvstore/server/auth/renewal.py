@@ -3,8 +3,6 @@
 The functions are pure, and give the same result if they are applied to their own result.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kvstore.errors import TooLarge

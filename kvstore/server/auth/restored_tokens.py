@@ -4,8 +4,6 @@ Neither a backup nor a minority of the replicas knows of every revocation and ro
 expired, unless the operator asks to keep them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The copy of the offline tokens that a node keeps in its data directory, for a restart without a majority."""
 
-from __future__ import annotations
-
 import msgspec
 import structlog
 

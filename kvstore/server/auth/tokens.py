@@ -10,8 +10,6 @@ Tokens and old secrets are removed only by `majority_ms`, a time that the clocks
 wrong clock cannot remove a valid one. The register's own time is unsuitable: it stays ahead after a clock is corrected.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Callable, Iterable

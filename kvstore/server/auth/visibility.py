@@ -1,7 +1,5 @@
 """Decides which prefixes and token names a caller may see in the metrics and in the list of problems."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 from kvstore.server.auth.keyring import Caller

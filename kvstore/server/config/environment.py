@@ -1,7 +1,5 @@
 """Finds `KVSTORE_*` environment variables that are not settings, and suggests the setting that was probably meant."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 All errors are collected and reported together, so that an operator can fix them in one attempt.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 from collections.abc import Mapping

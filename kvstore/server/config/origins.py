@@ -1,7 +1,5 @@
 """Parses the web origins of `--cors-origins`."""
 
-from __future__ import annotations
-
 import re
 
 from yarl import URL

@@ -9,8 +9,6 @@ input, such as "the value must be true or false".
 
 # ruff: noqa: RUF009 - _setting() returns a dataclass field, not a default value that instances would share
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import MISSING, dataclass, field, fields

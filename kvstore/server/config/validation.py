@@ -4,8 +4,6 @@ The checks receive the parsed values by setting name, and return error messages.
 be parsed is absent from the values. That error has already been reported, so the checks skip the setting.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Derives the connection limits from the process's limit on open files, and raises that limit if possible."""
 
-from __future__ import annotations
-
 import contextlib
 import resource
 import sys

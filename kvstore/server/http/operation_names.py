@@ -4,8 +4,6 @@ A name follows the command or the client method that sends the request. It is a 
 so a change needs a line in the changelog.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvstore.api import paths

@@ -1,7 +1,5 @@
 """The two representations of an HTTP request: aiohttp's, and a lighter one for requests that bypass its parser."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 from aiohttp import HttpVersion, HttpVersion11

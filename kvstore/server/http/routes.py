@@ -1,7 +1,5 @@
 """The route table of the HTTP API: for each method and path, the handler, the permission and the kind of request."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

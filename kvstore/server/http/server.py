@@ -1,7 +1,5 @@
 """HttpServer, which assembles the parts of the HTTP server, starts it, and shuts it down gracefully."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING

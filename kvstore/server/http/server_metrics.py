@@ -1,7 +1,5 @@
 """Declares the Prometheus metrics of the HTTP server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

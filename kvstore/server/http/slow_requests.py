@@ -4,8 +4,6 @@ A slow request is traced to the log, a request with the KV-Trace header is trace
 OpenTelemetry samples is traced to the collector. For any other request, tracing costs one comparison.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """Describes broken links between members for the operator."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Passes requests from the HTTP server to the cluster components, or rejects them if this node is not serving."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Reports the cluster as one node sees it: the members, their health, the placement of keys, and repair progress."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Literal

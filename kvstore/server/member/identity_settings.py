@@ -1,7 +1,5 @@
 """Derives the settings of cluster/identity from a node's configuration, and lets --join take HTTP addresses."""
 
-from __future__ import annotations
-
 import socket
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Stores the HTTP address of each peer, so that a node which restarts while it is cut off can still look for them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -4,8 +4,6 @@ The failure detector shows only that a member has no working peer connection. It
 a firewall rule, or with another secret or an expired certificate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Collection

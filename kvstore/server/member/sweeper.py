@@ -1,7 +1,5 @@
 """Removes expired access tokens, and the data that `kvstore copy` no longer needs, from the cluster."""
 
-from __future__ import annotations
-
 import structlog
 
 from kvstore.api.bodies.copy_state import NO_RECORDS, RECORDS_PREFIX, TOKEN_MARKS_PREFIX, token_marks_key

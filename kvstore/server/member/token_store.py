@@ -1,7 +1,5 @@
 """Reads the cluster's token table for a node, expires it in a forced recovery, and stores the offline tokens."""
 
-from __future__ import annotations
-
 from kvstore.cluster.identity.membership_state import MembershipState
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import TOKENS_KEY

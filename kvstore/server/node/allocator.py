@@ -1,7 +1,5 @@
 """Makes glibc return free memory to the operating system."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Opens the database of a node, and handles database corruption and failed commits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """Sets up TLS on the ports that are configured for it, and warns of settings that weaken the ports' protection."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING
 

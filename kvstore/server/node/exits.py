@@ -3,8 +3,6 @@
 A forced exit is as safe as kill -9, because every acknowledged write is already on disk.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from concurrent.futures import Future

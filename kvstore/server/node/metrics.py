@@ -1,7 +1,5 @@
 """Declares the Prometheus metrics for a node's cluster components, database, peers and TLS ports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -3,8 +3,6 @@
 This module is the composition root. It connects the components, owns their tasks, and starts and stops them in order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

@@ -1,7 +1,5 @@
 """Waits for what a machine may lack just after booting: the correct time, and DNS records for its own host names."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -1,7 +1,5 @@
 """Reports this node's own problems to the member that collects them. The report needs no disk access."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec import to_builtins

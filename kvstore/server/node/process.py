@@ -1,7 +1,5 @@
 """The entry point of `kvstore serve`: tunes the process, runs a node, and passes signals on to it."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

@@ -8,8 +8,6 @@ A member is *missing* if it cannot take part in a strong write now. It is *doubt
 relied on while another member stops, for example because it is sick or has only just started.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field

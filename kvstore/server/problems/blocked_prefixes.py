@@ -3,8 +3,6 @@
 A caller is told a prefix only if its token covers some of the keys under it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from kvstore.cluster.model.consistency_policies import Demand

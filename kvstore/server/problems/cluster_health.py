@@ -1,7 +1,5 @@
 """Turns the judgement of availability into the answer that `kvstore health --cluster` and the console show."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

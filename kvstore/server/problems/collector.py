@@ -1,7 +1,5 @@
 """Collects the members' reports, the usage of the quotas, the tokens and the promotion, all concurrently."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Identifies problems, and decides which of them are only the effects of another."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.cluster.model.problems import StoreProblem

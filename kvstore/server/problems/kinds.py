@@ -1,7 +1,5 @@
 """The kinds of problems, each with its severity, its title, the usual next step and the place to take it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from enum import Enum
 from typing import Literal, NamedTuple

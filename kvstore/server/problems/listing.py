@@ -1,7 +1,5 @@
 """Builds the list of problems for one caller, without the keys, prefixes and tokens that its token does not cover."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Finds the problems that a response to `GET /v1/cluster` shows. The response may come from any release."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 The node that answers derives these fields, so they also cover the problems that members of older releases report.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

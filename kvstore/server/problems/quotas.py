@@ -1,7 +1,5 @@
 """Describes the quotas that are full or nearly full."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple

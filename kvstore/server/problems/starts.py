@@ -1,7 +1,5 @@
 """Works out since when each problem has lasted."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 

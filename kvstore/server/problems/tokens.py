@@ -1,7 +1,5 @@
 """Describes the access tokens that need renewal, and those whose old secret is still in use."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any

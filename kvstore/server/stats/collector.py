@@ -1,7 +1,5 @@
 """Collects the statistics of all members concurrently over the peer connections."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.api.bodies.stats_report import MemberStats, StatsReport, StatsStatus

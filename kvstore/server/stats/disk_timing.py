@@ -1,7 +1,5 @@
 """Times the node's disk operations, for its statistics and metrics and for the traces of slow requests."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from time import monotonic

@@ -3,8 +3,6 @@
 A member drops the samples that the caller may not read before it counts, so those add to no prefix.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from heapq import nsmallest

@@ -3,8 +3,6 @@
 The sample is only in memory. A new second replaces the oldest one, so it never has more than 2,000 names.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

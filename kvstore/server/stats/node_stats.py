@@ -3,8 +3,6 @@
 This adds no work to a request, because the existing request counters are only copied once a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict, deque

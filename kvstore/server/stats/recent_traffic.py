@@ -4,8 +4,6 @@ Intervals are aligned to the wall clock, so that the intervals of different node
 keeps a latency histogram, because histograms can be added up and percentiles cannot.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

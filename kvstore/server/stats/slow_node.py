@@ -7,8 +7,6 @@ A process that gets too little CPU time also measures a slow disk and a slow net
 first, and such a member is not reported for anything else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import median_low
 

@@ -1,7 +1,5 @@
 """Counts this node's rows by kind in the background, so that neither a write nor a scrape has to."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from math import inf

@@ -1,7 +1,5 @@
 """Computes latency and traffic statistics over a sliding window of the last few seconds."""
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Loads the certificate, private key and trusted CAs of a port, and validates them before any connection uses them."""
 
-from __future__ import annotations
-
 import ssl
 from contextlib import suppress
 from dataclasses import dataclass

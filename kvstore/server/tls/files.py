@@ -1,7 +1,5 @@
 """Determines from the settings which certificate, key and CA files the HTTP port and the peer port use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

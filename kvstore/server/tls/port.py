@@ -4,8 +4,6 @@ It reloads certificate files when they change, closes connections whose certific
 counts failed handshakes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections import Counter

@@ -4,8 +4,6 @@ Spans are created after a request has finished. A thread of the OpenTelemetry SD
 queue is full, so a request never waits for the collector.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

@@ -1,7 +1,5 @@
 """Defines the trace that a node returns for a finished request, and describes the causes of its latency in words."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cluster.protocol.messages.traces import DelayCause, TraceSpan

@@ -4,8 +4,6 @@ An incremental backup is made by comparing the new snapshot with the chain, key 
 because tombstones are purged after minutes and a write can take effect long after it was given its version.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Decides which of the notes in a backup's trailer make it incomplete."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvstore.api.bodies.snapshot_pages import ABSENT_MEMBER, NEEDS_PERMISSION

@@ -5,8 +5,6 @@ number of the frame. The associated data is the checksum of all earlier frames, 
 frame can be decrypted only at its original position in its original file.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import secrets

@@ -11,8 +11,6 @@ the file without the key. The header is followed by a frame with a salt and a ke
 compressed MessagePack is encrypted as encryption.py describes. A file is complete only if it ends with the trailer.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import zlib

@@ -3,8 +3,6 @@
 The locks are optional. Windows and some network file systems have none, and callers continue without them.
 """
 
-from __future__ import annotations
-
 from kvstore.process.platforms import IS_POSIX
 
 if IS_POSIX:

@@ -1,7 +1,5 @@
 """Selects what a backup or a copy with a prefix takes from its source."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

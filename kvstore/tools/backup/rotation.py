@@ -5,8 +5,6 @@ encrypted backup is deleted only if it has the same key as the newest backup, so
 key file cannot replace the backups that its owner can decrypt.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

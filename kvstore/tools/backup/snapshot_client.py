@@ -1,7 +1,5 @@
 """Downloads a snapshot from a cluster, and restores a backup into one. Each request can be retried at any node."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The error with which the gateway rejects a request."""
 
-from __future__ import annotations
-
 
 class GatewayError(Exception):
     """An error response with an HTTP status and a plain-text message.

@@ -1,7 +1,5 @@
 """The settings of a gateway. `kvstore consul --help` describes each of them."""
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Uses a backup as the source or the target of a copy. Everything here can raise BackupError and OSError."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ store's events have ids, it resumes the watch from the last id until the store r
 Other stores deliver events in write order, so it writes a temporary key and waits for that key's event.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress

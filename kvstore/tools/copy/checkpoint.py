@@ -9,8 +9,6 @@ The file begins with a 16-byte header: MAGIC, then the format version as seven d
 The first release wrote the same hashes without a header, and reads the header as two harmless hashes.
 """
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Iterable

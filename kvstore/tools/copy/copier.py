@@ -3,8 +3,6 @@
 Keys that are already equal are skipped, so an interrupted copy is resumed by running it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ A copy back updates the record of the opposite copy, so that it points at a new 
 in the standby, which the copy back may only be able to read, so the new position also goes into the main store.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import partial
 

@@ -4,8 +4,6 @@ Each write is conditional on the version that it replaces. So a write is safe to
 applies late cannot overwrite a newer value.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets

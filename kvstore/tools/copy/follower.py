@@ -4,8 +4,6 @@ A watch event only names a key. The value is read from the source after the even
 once. So events may be late or duplicated, and an older value never replaces a newer one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """Measures how far the target of `kvstore copy --follow` is behind the source."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from time import monotonic

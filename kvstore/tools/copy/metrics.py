@@ -1,7 +1,5 @@
 """Serves the Prometheus metrics of `kvstore copy --follow`."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager

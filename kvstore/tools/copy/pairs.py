@@ -1,7 +1,5 @@
 """Pairs up the keys of a copy's source and target, and defines when the two states of a key count as equal."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator

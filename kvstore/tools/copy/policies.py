@@ -3,8 +3,6 @@
 Policies are copied after the keys, because the source may hold values that are older and larger than its size limits.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

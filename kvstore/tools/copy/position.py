@@ -6,8 +6,6 @@ the ids of the data directories, on the revision of the store, and on the *sampl
 versions that the copy has read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from operator import itemgetter

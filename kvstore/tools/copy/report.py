@@ -1,7 +1,5 @@
 """Counts what a copy has written, checked and found different, and displays its progress."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

@@ -5,8 +5,6 @@ recorded position. If the read showed new writes, the guard also records a new p
 write that the source could lose unnoticed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ The record belongs in the target, where a copy finds it from any machine. If the
 denies the write or a proxy blocks the route, a file in the state directory takes its place.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial

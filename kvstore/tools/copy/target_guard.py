@@ -4,8 +4,6 @@ The guard adds a mark to the target before each write, so a target that has gone
 sample keys cover what the marks cannot show: a target whose keys were all deleted, and one that cannot store marks.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

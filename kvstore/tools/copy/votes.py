@@ -3,8 +3,6 @@
 A vote never changes, so proposing its winner in the target is safe to repeat, and tells whether the target agrees.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Iterable
 from functools import partial
 from http import HTTPStatus

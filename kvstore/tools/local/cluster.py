@@ -7,8 +7,6 @@ The node with index i uses these ports:
     proxied  base port + 150 + i    the peer port behind a proxy (see kvstore/tools/verify/faults/links.py)
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -7,8 +7,6 @@ The module does not use asyncio's subprocesses. They depend on the global event 
 application that installs uvloop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

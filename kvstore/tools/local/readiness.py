@@ -1,7 +1,5 @@
 """Asks one node whether it is ready. It uses http.client instead of aiohttp, so that a health check starts quickly."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import ssl

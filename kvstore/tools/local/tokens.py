@@ -1,7 +1,5 @@
 """Sets up access tokens for a local cluster: a root token for its nodes, and an ordinary token for its clients."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Exports keys as the files of a directory. This module cannot be imported on Windows."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from threading import Event

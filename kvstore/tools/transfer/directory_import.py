@@ -3,8 +3,6 @@
 The stored values are read in batches and compared byte for byte with their files, unless the prefix has no keys yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from datetime import UTC, datetime

@@ -12,8 +12,6 @@ An export that needs no metadata has no such directory, so any ordinary director
 manifest. The parser accepts the changes that text editors make, and rejects an invalid line with its line number.
 """
 
-from __future__ import annotations
-
 import hashlib
 import mimetypes
 import os

@@ -1,7 +1,5 @@
 """The pages of keys that an export writes, which come from the store directly or from a spooled snapshot."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, closing

@@ -11,8 +11,6 @@ The output is ASCII, with JSON escapes for all other characters, so no locale or
 must be able to import it.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Checks the records of a file, writes them in batches, and keeps count of what has been written."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 from collections import deque

@@ -7,8 +7,6 @@ link may lead outside the directory or form a cycle, and opening a pipe could bl
 manifest even if it reads only a subdirectory of the export, or a directory that contains the export.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Keeps the pages of an export's listing in a temporary file, so that memory does not grow with them."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from contextlib import suppress

@@ -10,8 +10,6 @@ ignore case, and some normalise Unicode. So a path counts as existing only if ex
 created here, and a new name must not resolve to any existing file. An export never deletes the user's files.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import hashlib

@@ -1,7 +1,5 @@
 """Functions that format recorded operations as text, for violation reports in the terminal and in HTML."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from msgspec import UNSET

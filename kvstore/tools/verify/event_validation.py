@@ -1,7 +1,5 @@
 """Validation of the events in a history file, and translation of other tools' operation names into kvstore's."""
 
-from __future__ import annotations
-
 import difflib
 import json
 from collections.abc import Callable, Mapping

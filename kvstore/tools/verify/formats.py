@@ -4,8 +4,6 @@ The Jepsen and Porcupine formats have no timestamps. Their line order is real-ti
 is used as its time.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping

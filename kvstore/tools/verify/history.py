@@ -18,8 +18,6 @@ lock leases and for staleness bounds. A process has at most one operation in fli
 completion has the outcome unknown.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import suppress

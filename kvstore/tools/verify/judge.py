@@ -1,7 +1,5 @@
 """The entry point for checking a history: runs every checker that applies and combines their results."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The load generator, which runs the workloads of a verification run at a fixed rate and records their history."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """The settings of a verification run, and the table of available workloads."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

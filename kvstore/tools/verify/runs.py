@@ -4,8 +4,6 @@ A run returns the recorded history, the observed effect of each fault, and any f
 the faults. The caller passes the history to the consistency checkers (judge.py).
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Mapping, Sequence

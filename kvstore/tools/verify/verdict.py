@@ -1,7 +1,5 @@
 """The types in which consistency checkers report their results: a `Verdict`, and a `Finding` for each violation."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from enum import StrEnum
 from typing import Any

@@ -1,7 +1,5 @@
 """Times each bulk job on kvstore and then on etcd. Both have three members and sync every write to disk."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Sequence

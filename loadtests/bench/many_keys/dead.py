@@ -3,8 +3,6 @@
 Each row of the table uses a fresh cluster, so that its first request cannot profit from an earlier one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from functools import partial

@@ -1,7 +1,5 @@
 """Measures how much each bulk job raises the latency of single requests that use half of the cluster's capacity."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

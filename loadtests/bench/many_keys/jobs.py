@@ -1,7 +1,5 @@
 """The bulk jobs that the benchmarks time, on kvstore and on etcd. Each job checks its result."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

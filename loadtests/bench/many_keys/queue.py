@@ -1,7 +1,5 @@
 """Fills and drains queues without pause, to show whether deleted keys slow the cluster down or fill its disks."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

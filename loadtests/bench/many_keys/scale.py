@@ -1,7 +1,5 @@
 """Takes a large cluster through its life, and shows the time and the peak memory of each step."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

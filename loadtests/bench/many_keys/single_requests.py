@@ -1,7 +1,5 @@
 """Sends single gets and puts at a fixed rate from a separate process, so that no bulk job's client delays them."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

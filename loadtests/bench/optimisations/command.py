@@ -1,7 +1,5 @@
 """Runs the benchmark: `python -m loadtests optimisations [NAME...]`."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import statistics

@@ -6,8 +6,6 @@ because some of the patches make it unsafe in a crash or a listing.
 
 # ruff: noqa: SLF001 - the patches wrap private methods
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """The workloads with which the optimisations are measured."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

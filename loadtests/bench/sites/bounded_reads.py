@@ -1,7 +1,5 @@
 """Measures the share of the reads with bounded staleness that stay within their site while the keys are written."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import statistics

@@ -1,7 +1,5 @@
 """The measured calls. Unlike those of loadtests/bench/client.py, they take a key, so each site can use its own keys."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 

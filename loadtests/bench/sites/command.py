@@ -1,7 +1,5 @@
 """The command line of the benchmarks across sites."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Measures how long a weak increment takes, and how long it takes to reach another site."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

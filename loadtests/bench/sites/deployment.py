@@ -3,8 +3,6 @@
 Both stores have their default settings. kvstore's nodes also have zones and access tokens, as they would in production.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """Starts calls at a fixed rate, and times them."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

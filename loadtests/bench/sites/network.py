@@ -3,8 +3,6 @@
 They run in a process of their own, so that the work of the measured clients does not add to the delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

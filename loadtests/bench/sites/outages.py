@@ -1,7 +1,5 @@
 """Measures the calls of a client while one member fails, and while the client's site is cut off from both others."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

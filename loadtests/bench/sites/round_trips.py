@@ -1,7 +1,5 @@
 """Measures how many round trips between sites each kind of call takes while all sites are healthy."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

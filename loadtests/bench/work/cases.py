@@ -1,7 +1,5 @@
 """The calls whose work is counted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Prints the work of each call, or compares two versions of the product: `python -m loadtests work`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

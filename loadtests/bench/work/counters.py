@@ -1,7 +1,5 @@
 """Counts the bytecodes and calls of each function, or the instructions of this process."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import Counter

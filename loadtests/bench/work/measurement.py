@@ -4,8 +4,6 @@ The nodes are those of the specification: time is virtual, and the work of threa
 random numbers, every run therefore takes the same steps. command.py starts this module for each version of the product.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

@@ -1,7 +1,5 @@
 """The combinations of a consistency level, W and R that are worth comparing, and what each one guarantees."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kvstore.api.parsers.durations import duration_text

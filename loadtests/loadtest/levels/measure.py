@@ -1,7 +1,5 @@
 """Sends the writes and the reads of a run."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

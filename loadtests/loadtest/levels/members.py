@@ -1,7 +1,5 @@
 """Finds an address for each member of a cluster, so that a write and its read can go to different nodes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass

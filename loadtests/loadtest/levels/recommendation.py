@@ -1,7 +1,5 @@
 """Picks the fastest choice that is never stale, and describes its policy command and its cost in availability."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 

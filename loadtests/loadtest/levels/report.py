@@ -1,7 +1,5 @@
 """The HTML report, which needs no scripts and no network."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from html import escape
 

@@ -1,7 +1,5 @@
 """Sends a write or a read as a choice prescribes. Each names its level, R and W, so no policy's default applies."""
 
-from __future__ import annotations
-
 from kvstore.client.async_client import AsyncClient
 from kvstore.loadtest.levels.choices import Choice
 from kvstore.values import Value, Written

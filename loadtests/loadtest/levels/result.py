@@ -1,7 +1,5 @@
 """Turns the samples of a run into its result: the figures, the verdict and the warnings. The fields are the JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Literal
 

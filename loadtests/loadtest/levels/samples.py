@@ -1,7 +1,5 @@
 """What a run records, and the rule that tells a permitted stale read from a violation."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Sequence

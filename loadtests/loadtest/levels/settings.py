@@ -1,7 +1,5 @@
 """What the user has chosen for a run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kvstore.loadtest.workload import Workload

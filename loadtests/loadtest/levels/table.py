@@ -1,7 +1,5 @@
 """The table of a result and the text around it, which the terminal and the HTML report share."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.loadtest.levels.choices import GUARANTEES

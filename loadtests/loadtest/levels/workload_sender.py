@@ -1,7 +1,5 @@
 """Sends the user's workload with each choice, between the probes for stale reads."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """File-level checks of a stopped node's data directory, and a way to open its database without writing to it."""
 
-from __future__ import annotations
-
 import fcntl
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """The types that describe the corruption found by an offline check of a data directory."""
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import NamedTuple
 

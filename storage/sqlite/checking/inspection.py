@@ -4,8 +4,6 @@ Each part is checked separately, so an unreadable part does not hide corruption 
 Flipped bits in unused space are harmless, and are not reported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import sqlite3

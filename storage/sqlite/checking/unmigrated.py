@@ -1,7 +1,5 @@
 """Lets a check read a database that migrations.py has not converted yet, because a check never writes."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 

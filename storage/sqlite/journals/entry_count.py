@@ -5,8 +5,6 @@ the number of live entries in the node's metadata. Every later commit is one ent
 and commit_count.py notices if the last ones are lost.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from bisect import bisect_right
 from collections.abc import Sequence

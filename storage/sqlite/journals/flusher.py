@@ -5,8 +5,6 @@ flush as part of its ordinary writes. This module commits empty batches in the t
 query needs the rows now, or no more writes arrive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

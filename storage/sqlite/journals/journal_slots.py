@@ -11,8 +11,6 @@ without writes every entry is obsolete, and all slots are deleted, because stale
 would be copied with the data directory.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterable

@@ -11,8 +11,6 @@ chunks and two journals of bounded length.
 The state in memory contains only committed data, so a rollback needs no cleanup.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import struct
 from array import array

@@ -1,7 +1,5 @@
 """Functions that read and replay the state journal. They raise ChecksumMismatch, TypeError or sqlite3.Error."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator
 

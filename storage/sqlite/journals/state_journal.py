@@ -18,8 +18,6 @@ The journal runs on the event loop. Each plan() is followed by on_committed(), o
 may be retried.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, KeysView, Mapping, Sequence
 from itertools import chain, filterfalse

@@ -1,7 +1,5 @@
 """Concatenates a column of many rows into one SQL value, and splits that value again. pieces.py explains why."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from functools import cache

@@ -1,7 +1,5 @@
 """The SQL columns that hold the live rows of a key range, and the decoding and verification of those columns."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from io import BytesIO
 from typing import Any

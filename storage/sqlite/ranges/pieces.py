@@ -5,8 +5,6 @@ the database. And the result is one row of concatenated columns, whereas fetchin
 reading thread compete with the event loop for the GIL once for each key.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cache, lru_cache

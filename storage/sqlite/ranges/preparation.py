@@ -7,8 +7,6 @@ A load of scattered keys with a TTL is summarized while it is still small. summa
 valid as the load goes on, and this module splits those that have grown too long.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Each piece is read at one moment, but different pieces are not. That is enough, because a listing is not a snapshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """The SQL that lists the sizes of rows, for a node and for a shared file. It reads no values and verifies nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from io import BytesIO
 

@@ -5,8 +5,6 @@ pieces that are new since its last request are read from the database. When a ro
 summary_updates.py either updates the summary or removes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable

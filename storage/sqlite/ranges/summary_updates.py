@@ -6,8 +6,6 @@ would make a count or a listing read a million rows again. Rows outside the cach
 A transaction takes three steps: plan_changes(), read_old_rows() and apply_commit().
 """
 
-from __future__ import annotations
-
 import sqlite3
 from bisect import bisect_left
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@ A lookup that has to wait for the disk blocks the whole node, however. The reade
 declines further ones for a while after slow ones. The caller then uses a thread (reader.py).
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Sequence
 from pathlib import Path

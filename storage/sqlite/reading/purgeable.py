@@ -7,8 +7,6 @@ For rows without fencing tokens, each query returns a single row of concatenated
 would make the reading thread compete with the event loop for the GIL once for each key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.storage.engine import DeadRow

@@ -1,7 +1,5 @@
 """A read-only aiosqlite connection to a node's database."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from functools import partial

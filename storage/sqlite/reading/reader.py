@@ -6,8 +6,6 @@ queries see only the records table; SqliteEngine adds the recent writes that are
 storage/engine.py documents the methods in full.
 """
 
-from __future__ import annotations
-
 import operator
 import sqlite3
 import time

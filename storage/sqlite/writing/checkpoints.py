@@ -1,7 +1,5 @@
 """Checkpoints that bound the size of the write-ahead log and free disk space when the disk is full."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import suppress
 

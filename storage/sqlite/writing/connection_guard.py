@@ -1,7 +1,5 @@
 """Stops all writes to a database after an error that may have left a partial change."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -7,8 +7,6 @@ ballot slightly until the new checksum has the same length as the old one. Promi
 safe, because the replica then only rejects more proposals.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable
 

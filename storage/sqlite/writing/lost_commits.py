@@ -5,8 +5,6 @@ destroys most of the evidence. A finding is therefore saved in a marker file fir
 when the database is open. It stays there until the cluster has dealt with it.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Mapping
 from contextlib import suppress

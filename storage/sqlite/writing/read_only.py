@@ -3,8 +3,6 @@
 An ordinary connection rebuilds the log's index when it opens, and copies the log into the database when it closes.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress

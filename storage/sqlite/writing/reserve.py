@@ -5,8 +5,6 @@ The reserve holds that much space and releases it piece by piece to transactions
 the log file after each checkpoint, so one or two pieces are usually enough.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -9,8 +9,6 @@ with at least as many commits, because a checkpoint copies only synced pages. A 
 a compaction. A compaction changes no record, so such a log is stale if the records differ with and without it.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The steps that check or create a node's database when the storage engine opens it."""
 
-from __future__ import annotations
-
 import secrets
 import sqlite3
 from collections.abc import Iterator

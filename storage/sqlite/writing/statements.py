@@ -5,8 +5,6 @@ the GIL and must win it back from a busy event loop, which costs more than the S
 share one statement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from kvstore.storage.engine import MEMBERS_CHANGED_METADATA, StorageBatch

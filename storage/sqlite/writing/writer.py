@@ -4,8 +4,6 @@ statements.py builds the SQL of each transaction, startup.py prepares the databa
 manages the write-ahead log.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence

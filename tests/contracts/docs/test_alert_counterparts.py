@@ -1,7 +1,5 @@
 """Every shipped alert has a counterpart in the list of problems, or a reason for having none."""
 
-from __future__ import annotations
-
 import re
 
 from kvstore.server.problems.kinds import Kind

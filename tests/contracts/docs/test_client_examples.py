@@ -1,7 +1,5 @@
 """Runs the Python examples of the guides in order against real nodes, and compares the guides with the client."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

@@ -1,7 +1,5 @@
 """Checks the manual against the code: command names, limits, quoted messages, links and file paths."""
 
-from __future__ import annotations
-
 import importlib
 import re
 from collections.abc import Iterator

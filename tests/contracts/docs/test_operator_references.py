@@ -1,7 +1,5 @@
 """The references for the command line, the node settings and the metrics show the current definitions."""
 
-from __future__ import annotations
-
 import runpy
 
 import pytest

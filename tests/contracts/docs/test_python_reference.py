@@ -1,7 +1,5 @@
 """The Python API reference and help() show the current docstrings."""
 
-from __future__ import annotations
-
 import inspect
 import runpy
 

@@ -4,8 +4,6 @@ Each record has two fingerprint fields. fingerprints.json holds the second, as t
 script against commit 5c0f149, without the request that is now refused.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import tempfile

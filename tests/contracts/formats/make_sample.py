@@ -5,8 +5,6 @@ NAME identifies the version that introduces the format. The script writes NAME.t
 test_stored_samples.py checks that every such archive can still be read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Pinned samples of the fields and entries that were added to stored records without a new schema version."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Pinned samples of backup format 1 and of the snapshot messages between nodes. Later releases must read them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A pinned policy table with the consistency settings, which release 0.7.0 has added."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.policies import Policy, PolicyTable
 
 POLICIES_WITH_CONSISTENCY = bytes.fromhex(

@@ -1,7 +1,5 @@
 """Pins the keys and content types in which the Consul gateway stores locks and sessions. Do not change the samples."""
 
-from __future__ import annotations
-
 import json
 
 import kvstore

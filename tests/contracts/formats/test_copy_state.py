@@ -1,7 +1,5 @@
 """Pinned samples of the marks that `kvstore copy` leaves in its source, and of its record in the target."""
 
-from __future__ import annotations
-
 from msgspec import json
 
 from kvstore.api.bodies import copy_state

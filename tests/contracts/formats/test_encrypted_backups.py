@@ -1,7 +1,5 @@
 """A pinned sample of backup format 2, the encrypted format. Later releases must read it, and reject changes to it."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from hashlib import sha256

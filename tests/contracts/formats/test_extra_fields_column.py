@@ -1,7 +1,5 @@
 """The column with a record's extra fields, stored as `history`, which older releases neither read nor update."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Idempotency records must stay readable by other releases, so their fingerprints never change."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Pinned samples of the policies and of a key's history, which nodes, backups and local files store."""
 
-from __future__ import annotations
-
 from msgspec import msgpack
 
 from kvstore.cluster.model.history import Before, Entry, History, Page, Span, decode_page, history_key

@@ -1,7 +1,5 @@
 """An upgraded application must be able to start from the cache file that the previous release wrote."""
 
-from __future__ import annotations
-
 import shutil
 from math import inf
 from pathlib import Path

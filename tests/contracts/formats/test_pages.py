@@ -1,7 +1,5 @@
 """Clients and nodes of different releases must read each other's MessagePack pages of listings and snapshots."""
 
-from __future__ import annotations
-
 from msgspec import msgpack
 
 from kvstore.api.bodies.list_pages import PackedPage

@@ -1,7 +1,5 @@
 """Pinned messages of peer protocol 5, and fields added since. Rolling upgrades need later releases to read them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests

@@ -1,7 +1,5 @@
 """Pinned samples of the request id text, and of the fields that were added to the end of peer messages."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import msgpack
 

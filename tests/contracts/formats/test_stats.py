@@ -1,7 +1,5 @@
 """Pinned statistics messages of peer protocol 7. Later releases must read them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests

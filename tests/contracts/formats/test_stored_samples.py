@@ -4,8 +4,6 @@ Each storage format has a sample archive next to this file, named after the vers
 add one.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

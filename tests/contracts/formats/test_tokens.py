@@ -1,7 +1,5 @@
 """Pinned samples of the token table, and of the offline tokens that a node saves in its metadata."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.server.auth.saved_tokens import SavedTokens

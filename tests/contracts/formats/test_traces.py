@@ -1,7 +1,5 @@
 """Pinned request trace messages of peer protocol 7. Later releases must read them."""
 
-from __future__ import annotations
-
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.protocol.messages.traces import DelayCause, FetchSpans, FetchSpansReply, TraceSpan
 

@@ -3,8 +3,6 @@
 Later releases must read all of them.
 """
 
-from __future__ import annotations
-
 import lzma
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Pinned usage messages of peer protocol 18. Later releases must read them."""
 
-from __future__ import annotations
-
 from msgspec import msgpack
 
 from kvstore.cluster.protocol.messages.usage import ReadRowSizes, RowSizesReply

@@ -1,7 +1,5 @@
 """Runs the commands that a release had, and collects the facts about their output and exit codes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Compares the keys, votes, fences, tokens and histories of a store with the expected.json of a sample."""
 
-from __future__ import annotations
-
 import time
 from base64 import b64encode
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Turns responses, command output, metrics and the OpenAPI document into the facts that programs rely on."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

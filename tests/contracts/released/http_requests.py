@@ -1,7 +1,5 @@
 """Sends every kind of HTTP request that a release supported, and collects the facts about the responses."""
 
-from __future__ import annotations
-
 import json
 import time
 import uuid

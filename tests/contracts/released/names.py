@@ -1,7 +1,5 @@
 """Lists the public Python names and the commands. Run it with a commit as its argument to pin them for that release."""
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterator

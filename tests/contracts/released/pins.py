@@ -4,8 +4,6 @@ A fact is a short statement about a subject, such as "status 200" about "GET /li
 says that X is empty at the moment, so that its contents cannot be compared, and "!TEXT" explains a failure.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Unpacks the data of a release, and runs the current code on it."""
 
-from __future__ import annotations
-
 import json
 import os
 import ssl

@@ -1,7 +1,5 @@
 """The adapters for Django and limits read what the releases stored, and the helpers for tests still work."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import decimal

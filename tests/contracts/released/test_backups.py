@@ -1,7 +1,5 @@
 """The backups of every release can be checked and restored."""
 
-from __future__ import annotations
-
 import json
 import operator
 import ssl

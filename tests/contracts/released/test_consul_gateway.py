@@ -1,7 +1,5 @@
 """The Consul gateway reads the keys and sessions that commit c600f83 stored, and has the routes of every release."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

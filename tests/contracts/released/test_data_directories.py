@@ -1,7 +1,5 @@
 """Clusters start from the data directories of every release, and have lost nothing."""
 
-from __future__ import annotations
-
 import operator
 from base64 import b64encode
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The embedded files, the cache files of mirrors and the exports of every release can be read."""
 
-from __future__ import annotations
-
 import operator
 import time
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """The Python names, parameters, error classes, commands and options of the previous release still exist."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 

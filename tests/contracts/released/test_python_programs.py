@@ -3,8 +3,6 @@
 Do not adapt these tests to a change of the client. Add a test for each new release instead.
 """
 
-from __future__ import annotations
-
 import datetime
 import queue
 from functools import partial

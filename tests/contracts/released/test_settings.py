@@ -1,7 +1,5 @@
 """Every released node setting is still read from its environment variable and from the configuration file."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The current build can be told from every release."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

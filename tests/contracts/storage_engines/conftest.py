@@ -1,7 +1,5 @@
 """Fixtures that run each test once with SqliteEngine and once with MemoryEngine."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

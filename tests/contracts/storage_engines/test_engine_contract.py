@@ -3,8 +3,6 @@
 Every test runs with both engines, because tests that use MemoryEngine are valid only if it behaves like SqliteEngine.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

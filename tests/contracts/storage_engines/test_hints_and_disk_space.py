@@ -1,7 +1,5 @@
 """How both storage engines store hints, report disk space, and handle a full disk."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

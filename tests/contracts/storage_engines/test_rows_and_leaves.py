@@ -1,7 +1,5 @@
 """The storage calls that anti-entropy and garbage collection use: rows by key hash, purgeable keys and leaf sums."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

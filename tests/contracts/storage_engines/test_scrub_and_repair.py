@@ -1,7 +1,5 @@
 """The scrub (the background check for corruption) and the repair of corrupt rows, in both storage engines."""
 
-from __future__ import annotations
-
 from kvstore.storage.engine import CorruptState, StorageBatch, StorageEngine
 from kvstore.storage.record import Hint, Record, ReplicaState
 from tests.support.engine_directories import EngineDirectories, accepted

@@ -1,7 +1,5 @@
 """Runs the contract tests against a file, a cluster and etcd, or against the store that `--store ADDRESS` names."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator, Iterator
 

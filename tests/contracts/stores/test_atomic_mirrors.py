@@ -1,7 +1,5 @@
 """Atomic mirrors and snapshots under concurrent transactions, which the specification does not run."""
 
-from __future__ import annotations
-
 import pytest
 
 import kvstore

@@ -1,7 +1,5 @@
 """Tests that every store accepts a bound on staleness, and refuses the same invalid ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore import BadRequest, Get, Put

@@ -1,7 +1,5 @@
 """A job that is cancelled at any point leaves no lock or registered key behind, even if its event loop ends at once."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """The commands for keys, prefixes and transactions behave the same on every store."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Every store accepts the consistency settings of a policy. The specification checks what they do."""
 
-from __future__ import annotations
-
 import pytest
 
 import kvstore

@@ -1,7 +1,5 @@
 """The Django cache backend behaves the same on every store. `make django-test` runs Django's own tests in addition."""
 
-from __future__ import annotations
-
 import math
 import multiprocessing
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """JSON values, durations, get_many(), put_many() and get_and_touch() behave alike on every store."""
 
-from __future__ import annotations
-
 import math
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Arguments that the first release accepted still work, on every store."""
 
-from __future__ import annotations
-
 import ctypes
 import decimal
 import math

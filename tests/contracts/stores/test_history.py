@@ -1,7 +1,5 @@
 """A file and a cluster record the same history and enforce the same policies. An engine says that it has neither."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Keys, listings, batches, locks and votes have the same results, errors and limits on every store."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

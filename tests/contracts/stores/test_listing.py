@@ -1,7 +1,5 @@
 """Listings with bounds, in reverse and with a delimiter, compared with a model of the keys."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

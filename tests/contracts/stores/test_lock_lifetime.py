@@ -1,7 +1,5 @@
 """Long waits, cancellation, shared objects and lost locks behave the same on every store."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Fencing tokens, the queue of waiters, permits and leases behave the same on every store."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Mirrors with real threads, callbacks and event loops. The specification checks what they contain."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import queue

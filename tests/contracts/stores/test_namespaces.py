@@ -1,7 +1,5 @@
 """What the namespaced runs of the specification cannot reach: odd names, several namespaces, closing and copies."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

@@ -1,7 +1,5 @@
 """Atomic operations, transactions, prefix operations and idempotency keys behave the same on every store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

@@ -1,7 +1,5 @@
 """The storage for the `limits` library counts exactly on every store."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import multiprocessing

@@ -1,7 +1,5 @@
 """The README's example runs on every store, with nothing changed but the address."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A registered key lives as long as its process, on every store."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """All stores agree on which calls count as the same request when an idempotency key is reused."""
 
-from __future__ import annotations
-
 import pytest
 
 import kvstore

@@ -1,7 +1,5 @@
 """A session lists, counts and batches on every store, and its writes in a batch extend it."""
 
-from __future__ import annotations
-
 import kvstore
 from kvstore import Delete, Incr, Put
 

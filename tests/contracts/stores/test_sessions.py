@@ -1,7 +1,5 @@
 """A session on a store that has lost nothing never reports a lost version."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore import Client, Delete, Get, Put

@@ -1,7 +1,5 @@
 """Invalid values in a mirror, defaults in the place of types, and results that cross namespaces."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Every store applies the same size limits to transactions, and counts the bytes of values."""
 
-from __future__ import annotations
-
 import pytest
 
 import kvstore

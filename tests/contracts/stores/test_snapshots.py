@@ -1,7 +1,5 @@
 """Snapshot listings and counts show one moment on every store, and a watch can start from that moment."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

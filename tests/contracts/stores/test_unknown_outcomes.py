@@ -1,7 +1,5 @@
 """A write whose response is lost has an unknown outcome, and the advice in its error message works."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

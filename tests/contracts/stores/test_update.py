@@ -1,7 +1,5 @@
 """update() can keep the time to live and the content type of the value that it replaces."""
 
-from __future__ import annotations
-
 KEEP = {"keep_ttl": True, "keep_content_type": True}
 
 

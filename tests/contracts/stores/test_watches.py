@@ -1,7 +1,5 @@
 """Watches deliver the same events on every store."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Weak increments and appends follow the same rules on every store."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

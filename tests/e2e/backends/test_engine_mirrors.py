@@ -1,7 +1,5 @@
 """Mirrors of an etcd that hangs or restricts its users, and of engine plug-ins that differ from it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

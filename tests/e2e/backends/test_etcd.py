@@ -1,7 +1,5 @@
 """The client on a real etcd, beyond the store contract: other writers, limits, member failures, TLS and users."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

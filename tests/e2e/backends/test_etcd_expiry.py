@@ -1,7 +1,5 @@
 """On etcd, a value ends at its expiry time even if its lease lasts longer, as it does after each leader election."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a retry on etcd is not applied again once the lease of its idempotency record has ended."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

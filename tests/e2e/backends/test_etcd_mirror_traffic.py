@@ -1,7 +1,5 @@
 """What a mirror costs etcd while other keys change, and when it reconnects."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from base64 import b64encode

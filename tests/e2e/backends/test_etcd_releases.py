@@ -3,8 +3,6 @@
 Only one release of etcd is installed. A proxy in front of it gives the responses in which other releases differ.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from collections import Counter

@@ -1,7 +1,5 @@
 """Users of one etcd learn nothing about each other from kvstore's own records."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An interrupted bulk write leaves a local file with whole transactions of the sizes that the guide states."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

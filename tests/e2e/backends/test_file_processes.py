@@ -1,7 +1,5 @@
 """Eight processes share one file and use its locks, registers and votes, while some are paused or killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Third-party engines that lack optional features load and work."""
 
-from __future__ import annotations
-
 import pytest
 
 import kvstore

@@ -1,7 +1,5 @@
 """Sources of a copy whose data a test can erase, or put back from an older copy, at the same address."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

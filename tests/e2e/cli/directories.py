@@ -1,7 +1,5 @@
 """Read directory trees, so that tests can compare them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -4,8 +4,6 @@ A backup is a consistent, complete and checksummed snapshot. A restored cluster 
 one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

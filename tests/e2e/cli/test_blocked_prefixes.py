@@ -1,7 +1,5 @@
 """The tools know that a prefix needs all replicas, and work on the other keys while a member is down."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

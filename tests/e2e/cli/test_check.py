@@ -1,7 +1,5 @@
 """`kvstore check` on real data directories: it reports corruption, changes nothing, and its advice repairs a node."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """`kvstore health --cluster` says whether all keys are served, and whether members may stop."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor

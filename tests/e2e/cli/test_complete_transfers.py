@@ -1,7 +1,5 @@
 """`kvstore copy` and `kvstore export` exit with code 0 only if their result is complete and consistent."""
 
-from __future__ import annotations
-
 import json
 import signal
 from base64 import b64encode

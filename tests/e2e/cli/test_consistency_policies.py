@@ -1,7 +1,5 @@
 """The consistency settings of a policy in `kvstore policy`, and in copies and backups."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 

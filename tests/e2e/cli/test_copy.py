@@ -1,7 +1,5 @@
 """`kvstore copy` makes the target equal to the source, or reports the differences."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

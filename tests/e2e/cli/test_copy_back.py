@@ -1,7 +1,5 @@
 """The command that a stopped `kvstore copy` recommends repairs the main store, and other tokens cannot hide a loss."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Iterator

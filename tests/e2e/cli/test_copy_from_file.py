@@ -1,7 +1,5 @@
 """A single `kvstore copy` only reads a source file, and accepts a rebuilt one unless it has no keys."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A limit of the target never makes a copy lose keys, and a copy never lifts the limit for others."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`kvstore copy --follow --metrics` reports how far the target is behind the source."""
 
-from __future__ import annotations
-
 import re
 import socket
 import time

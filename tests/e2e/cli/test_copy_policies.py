@@ -1,7 +1,5 @@
 """Policies and history pass through backups, and `kvstore copy --policies` carries the policies between stores."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`kvstore copy` stops before it writes if its source was replaced or has gone back, and in no other case."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

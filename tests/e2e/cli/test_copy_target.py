@@ -1,7 +1,5 @@
 """`kvstore copy` fills its target again if that was replaced, emptied or put back to an earlier state."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

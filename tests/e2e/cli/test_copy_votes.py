@@ -1,7 +1,5 @@
 """A vote keeps its winner and its TTL through every kind of copy, and a restore rejects old fencing tokens."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 from secrets import token_hex

@@ -1,7 +1,5 @@
 """`kvstore demo` confirms all its claims or names the unconfirmed ones, and always cleans up after itself."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """`kvstore dev` starts a local cluster, restarts nodes that die, and stops the nodes when it exits."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pty

@@ -1,7 +1,5 @@
 """Encrypted backups with `kvstore backup`, `restore` and `copy`."""
 
-from __future__ import annotations
-
 import base64
 import codecs
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`kvstore health` as a container health check: the exit code tells whether the nodes are ready."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of `kvstore policy`, `kvstore history` and `kvstore rollback`."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

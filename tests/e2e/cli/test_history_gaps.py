@@ -1,7 +1,5 @@
 """The exit code of `kvstore history --prefix` says whether changes are missing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

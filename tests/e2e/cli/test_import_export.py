@@ -1,7 +1,5 @@
 """`kvstore import` and `export` on real nodes: every byte survives the round trip, despite interrupts and crashes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`kvstore import` and `kvstore export` with one file or a pipe, and the options of a directory import."""
 
-from __future__ import annotations
-
 import base64
 import json
 import signal

@@ -1,7 +1,5 @@
 """Commands that start child processes work under any inherited signal settings, and pass on absolute paths."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """All commands of a script use the store and the fencing token that its environment names, or refuse to run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

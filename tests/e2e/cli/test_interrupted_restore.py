@@ -1,7 +1,5 @@
 """A cluster whose restore was interrupted serves no data until an operator finishes the restore or accepts the loss."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from base64 import b64encode

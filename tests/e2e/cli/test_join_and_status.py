@@ -1,7 +1,5 @@
 """`kvstore cluster join` with several names, and the stored keys and staged steps in `kvstore status`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

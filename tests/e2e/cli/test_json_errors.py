@@ -1,7 +1,5 @@
 """With `-o json`, the error of a command is one line of JSON on stderr, and has the same exit code as without it."""
 
-from __future__ import annotations
-
 import json
 import socket
 from pathlib import Path

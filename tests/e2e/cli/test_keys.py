@@ -1,7 +1,5 @@
 """`kvstore put`, `get`, `delete` and `list` on real nodes: values, options and exit codes."""
 
-from __future__ import annotations
-
 import base64
 import subprocess
 import sys

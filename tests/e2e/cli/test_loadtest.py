@@ -1,7 +1,5 @@
 """`kvstore loadtest` rejects wrong options before it starts anything. tests/e2e/loadtests has the runs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """`kvstore loadtest` refuses a workload that it cannot obey. tests/e2e/loadtests/test_workloads.py has the runs."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cli_runner import Cli

@@ -1,7 +1,5 @@
 """`kvstore lock`, `vote` and `elect` on real nodes and on a file: their output, exit codes and signal handling."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Commands say when a cluster that still serves requests has fewer usable replicas than it should."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The commands, the verifier and the Locust load test on the other backends: a real etcd, and a file."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

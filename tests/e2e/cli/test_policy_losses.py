@@ -1,7 +1,5 @@
 """No command loses history, a setting or a policy's R + W > N unless it is told to."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

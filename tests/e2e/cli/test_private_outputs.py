@@ -1,7 +1,5 @@
 """Whatever kvstore creates with users' keys or values is closed to other accounts. Existing files keep their mode."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

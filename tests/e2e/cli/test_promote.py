@@ -1,7 +1,5 @@
 """After `kvstore promote`, no copy writes to a store until `kvstore demote`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`kvstore put-back` returns a stopped node to a sound database that it has set aside, and to no other."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

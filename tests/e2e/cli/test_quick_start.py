@@ -1,7 +1,5 @@
 """The README's quick start from end to end: import a real directory while a node is killed, and export it again."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

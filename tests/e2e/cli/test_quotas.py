@@ -1,7 +1,5 @@
 """Quotas as the commands, the adapters and the metrics show them, and on their way through backups and copies."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Commands, the Consul gateway and the adapters with a token that meets its rate limit."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Iterator

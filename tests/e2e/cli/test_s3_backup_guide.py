@@ -1,7 +1,5 @@
 """The commands in docs/guides/backup.md send backups to an S3 server on loopback, and restore from there."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

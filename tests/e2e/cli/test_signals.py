@@ -1,7 +1,5 @@
 """Commands that get a signal, or whose standard streams are closed or full, report the outcome without a traceback."""
 
-from __future__ import annotations
-
 import select
 import signal
 import socket

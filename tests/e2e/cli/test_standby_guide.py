@@ -1,7 +1,5 @@
 """The commands in docs/guides/three-sites.md fail over to a standby cluster and switch back."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """`kvstore status` and `replicas` on real nodes, and the exit codes of commands when nodes are down."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import closing

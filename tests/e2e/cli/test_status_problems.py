@@ -1,7 +1,5 @@
 """`kvstore status` lists a problem at every node, to the callers that it concerns, until it is mended."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A command that succeeds has synced its files, and a command whose sync fails says so."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

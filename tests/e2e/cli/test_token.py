@@ -1,7 +1,5 @@
 """Access tokens in the command line and the client, on a cluster where n1 requires tokens and n2 does not yet."""
 
-from __future__ import annotations
-
 import pickle
 import shlex
 from collections.abc import Iterator

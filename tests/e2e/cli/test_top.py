@@ -1,7 +1,5 @@
 """`GET /v1/stats` and `kvstore top` on a cluster whose nodes are slowed down or killed."""
 
-from __future__ import annotations
-
 import os
 import pty
 import select

@@ -1,7 +1,5 @@
 """`kvstore top --keys` on a cluster with access tokens."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

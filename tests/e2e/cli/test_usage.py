@@ -1,7 +1,5 @@
 """`kvstore usage` and its metrics, for the kinds of data, the permissions and the outages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import closing

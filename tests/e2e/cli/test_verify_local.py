@@ -1,7 +1,5 @@
 """`kvstore verify --local` runs all workloads under faults on real processes, and cleans up its nodes."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

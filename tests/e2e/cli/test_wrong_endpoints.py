@@ -1,7 +1,5 @@
 """When `--endpoints` does not point to a node, the error names the cause and no foreign page is taken for a value."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from collections.abc import Iterator

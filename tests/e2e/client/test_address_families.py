@@ -1,7 +1,5 @@
 """A loopback name resolves on a machine whose other interfaces have addresses of only the other family."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The client library on real nodes: its guarantees hold while nodes are killed, paused and restarted."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

@@ -3,8 +3,6 @@
 The timeouts are longer than any test, so a call that returns has not waited for its timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -3,8 +3,6 @@
 Each case runs a program from endings/.
 """
 
-from __future__ import annotations
-
 import secrets
 import subprocess
 import sys

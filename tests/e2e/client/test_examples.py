@@ -1,7 +1,5 @@
 """Every program in examples/ finishes on every backend, even if the first member is killed while it runs."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Builds the services of the FastAPI guide from its code blocks, and runs them on a file and on a cluster."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

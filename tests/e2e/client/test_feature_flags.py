@@ -1,7 +1,5 @@
 """Runs examples/feature_flags.py in real web servers that keep replacing their workers."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

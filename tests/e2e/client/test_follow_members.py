@@ -1,7 +1,5 @@
 """A client with `follow_members=True`, on real nodes that join and leave."""
 
-from __future__ import annotations
-
 import multiprocessing
 import pickle
 from contextlib import closing

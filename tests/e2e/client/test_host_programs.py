@@ -1,7 +1,5 @@
 """Runs an application (hosted/) inside real servers and task queues, and kills a node while it works."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import urllib.request

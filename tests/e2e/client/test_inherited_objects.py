@@ -1,7 +1,5 @@
 """A forked child neither uses nor disturbs the leases, streams and calls of its parent."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

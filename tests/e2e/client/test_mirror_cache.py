@@ -1,7 +1,5 @@
 """Mirrors that start from their cache file, or must not, while a real store is unavailable or slow."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Iterator

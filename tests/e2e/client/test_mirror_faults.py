@@ -1,7 +1,5 @@
 """Mirrors of a cluster with access tokens, while nodes fail, behind a proxy, and during an upgrade."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A mirror that reconnects to a cluster transfers only what has changed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from math import inf
 

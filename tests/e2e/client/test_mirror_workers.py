@@ -1,7 +1,5 @@
 """Mirrors that are created before a fork, by hand and in real servers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

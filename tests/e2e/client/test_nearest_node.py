@@ -1,7 +1,5 @@
 """A client prefers its nearest node. The node n1 is at the client's site, and n2 and n3 are behind delaying relays."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import count

@@ -1,7 +1,5 @@
 """Mirrors, watches and observers in a process that does not run for longer than their timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """One call finishes a prefix delete while it makes progress, and no request of it runs after it has returned."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """An error response that a proxy may have sent after it forwarded a write never counts as "not applied"."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from collections.abc import Iterator

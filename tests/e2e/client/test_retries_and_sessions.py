@@ -1,7 +1,5 @@
 """Client guarantees across requests: a retried write is applied once, and a session never reads stale data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from math import inf

@@ -1,7 +1,5 @@
 """Client-side routing on real nodes: writes go straight to their primaries, and node failures are still tolerated."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

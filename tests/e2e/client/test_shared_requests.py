@@ -1,7 +1,5 @@
 """Concurrent calls share HTTP requests, and each keeps its own result, error, cancellation and access check."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64decode, b64encode

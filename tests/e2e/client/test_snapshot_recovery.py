@@ -1,7 +1,5 @@
 """Snapshot listings, and the watches that start from them, when the store loses the snapshot or a member."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A standby that waits for a lock survives restarts of real nodes, and keeps its position in the queue."""
 
-from __future__ import annotations
-
 import asyncio
 
 import kvstore

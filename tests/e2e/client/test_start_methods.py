@@ -1,7 +1,5 @@
 """A script behaves alike with every start method of `multiprocessing`, although two of them import it again."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

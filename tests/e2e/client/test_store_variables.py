@@ -3,8 +3,6 @@
 A client that ignored a variable would reach the default address, so the programs run in a private network namespace.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The client and the command line with a node that requires TLS, a client certificate and a token."""
 
-from __future__ import annotations
-
 import os
 import ssl
 import subprocess

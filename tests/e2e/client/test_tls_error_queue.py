@@ -1,7 +1,5 @@
 """A failed write on one TLS connection must not break the other connections of the same thread."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

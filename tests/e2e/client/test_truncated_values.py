@@ -1,7 +1,5 @@
 """Both clients behind a proxy that marks the end of a response only by closing the connection."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import socket

@@ -1,7 +1,5 @@
 """Watches, mirrors and sessions across outages, rollbacks, pauses and forks. Tested on a file, a node and etcd."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """A weak increment needs only one node, and its retry never counts twice."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from time import monotonic

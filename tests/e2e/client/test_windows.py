@@ -1,7 +1,5 @@
 """The client and the command line on a Python without the names that Windows lacks (see imitated_windows/)."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

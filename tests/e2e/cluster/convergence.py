@@ -9,8 +9,6 @@ No client reads while the cluster converges, so read repair cannot help. The dat
 convergence` runs both scenarios at full size, and test_convergence.py runs them with fewer keys.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sqlite3

@@ -5,8 +5,6 @@ line on standard input, it waits until every worker has made some more calls, an
 of JSON. When its input ends, it checks that no write was lost or applied twice.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import sys

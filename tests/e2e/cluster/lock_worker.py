@@ -9,8 +9,6 @@ request, so the log of a killed worker lacks at most the last step. If a file wi
 `.pause` exists, the worker pauses itself with SIGSTOP between the read and the write, until it receives SIGCONT.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

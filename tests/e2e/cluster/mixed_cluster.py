@@ -1,7 +1,5 @@
 """A cluster in which each node runs either the previous release or the current code."""
 
-from __future__ import annotations
-
 import atexit
 import compileall
 import json

@@ -1,7 +1,5 @@
 """Functions that read a node's liveness, readiness, health flags and metrics over HTTP."""
 
-from __future__ import annotations
-
 from tests.support.http_client import Client, NoResponse
 
 

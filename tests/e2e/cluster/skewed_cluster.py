@@ -1,7 +1,5 @@
 """A cluster in which a test can set the wall clock of each node."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

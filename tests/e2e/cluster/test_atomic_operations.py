@@ -1,7 +1,5 @@
 """Tests of atomic operations, transactions, idempotency keys and sessions over HTTP, on a real cluster."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor

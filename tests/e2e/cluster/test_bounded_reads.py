@@ -1,7 +1,5 @@
 """Tests `max-staleness` through HTTP, the Python client and the command line."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests of a cluster in which one node's wall clock is wrong."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -4,8 +4,6 @@ The original cluster must keep serving without errors. A copy must report that i
 copies must form a separate cluster that has every key.
 """
 
-from __future__ import annotations
-
 import shutil
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests that mix consistency levels on the same keys: no request fails, no write is lost, and receipts are right."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

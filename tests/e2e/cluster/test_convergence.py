@@ -1,7 +1,5 @@
 """Tests that replicas converge without client reads after a fault. convergence.py describes the scenarios."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Copies data directories as docs/guides/backup.md says, and checks that a node never changes one that it refuses."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests that no acknowledged write is lost when nodes are killed, one at a time or all at once."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness, wait_until

@@ -1,7 +1,5 @@
 """Eight worker processes increment one counter under a lock, while nodes crash and lock holders are paused."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Tests of the hung and slow disks that tests and `kvstore verify --local` inject."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Tests of a node whose disk is full or returns I/O errors. The full disk is a small tmpfs."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that a write with a stale fencing token is rejected, whatever has happened to the key in the meantime."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

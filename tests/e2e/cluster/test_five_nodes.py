@@ -1,7 +1,5 @@
 """Tests of five nodes with three replicas per key: any node serves any key, and replicas are spread over zones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """`kvstore cluster recover --accept-data-loss` ends, however many members have lost their databases."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests of hinted handoff on real nodes. No client reads a key before its hint is delivered."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that real nodes record the history of keys exactly, through faults, membership changes and a restore."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

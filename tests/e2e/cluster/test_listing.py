@@ -1,7 +1,5 @@
 """Tests that listings are complete, sorted and consistent with strong reads, also during writes and node failures."""
 
-from __future__ import annotations
-
 import itertools
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of lock queues on real nodes: the order of grants, waiters that disconnect, and node crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """Tests that follow docs/guides/change-a-cluster.md on real nodes, through the command line."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

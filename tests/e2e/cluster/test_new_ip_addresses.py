@@ -1,7 +1,5 @@
 """Tests members that know each other by host name, when one restarts with a new IP address that a DNS cache lacks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that new data directories found no second cluster, and that two clusters report each other and stay apart."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """A node that has lost data, and has no replica to recover it from, serves nothing until the operator decides."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests of nodes that are paused with SIGSTOP, so that they keep their connections but do not respond."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests policy changes on real nodes, of which one is paused, down or of an older release."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A forced recovery gives up no member that still responds to the node or to the command."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 

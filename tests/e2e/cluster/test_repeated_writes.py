@@ -1,7 +1,5 @@
 """A repeated write reaches its higher `w`, also with more nodes than replicas and in a mixed cluster."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from itertools import permutations

@@ -1,7 +1,5 @@
 """A new cluster of six or more nodes arranges its replicas in groups before it reports that it is ready."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a write with a request id is applied once, however often it is retried and at whichever node."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests that a retry gets the first response at any node, whatever that node's settings or release."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing
 from itertools import permutations

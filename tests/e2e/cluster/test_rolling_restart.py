@@ -1,7 +1,5 @@
 """Tests that a rolling restart causes no client errors, because a node announces its shutdown and then drains."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster_harness import ClusterHarness

@@ -1,7 +1,5 @@
 """The cluster secret can be added, changed and removed in two rolling restarts."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Listings, counts and batches show the writes of their session at any node, or fail."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """A session with many weak increments works within the default timeout when the nodes are far apart."""
 
-from __future__ import annotations
-
 from itertools import permutations
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that a member with a hung disk, a slow disk or a starved process steps aside, and that everyone is told."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A request that runs out of time blames overload if all nodes are up, and missing replicas otherwise."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from itertools import permutations
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the HTTP interface of listings that show one moment, on real nodes."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests of nodes that lose or corrupt their data: they report it, serve no wrong value, and recover from replicas."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sqlite3

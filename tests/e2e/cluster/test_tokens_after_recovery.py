@@ -1,7 +1,5 @@
 """A forced recovery does not bring back a token whose revocation the surviving members have missed."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """Tokens work while any two of five members are down, and a revocation still takes effect within five seconds."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

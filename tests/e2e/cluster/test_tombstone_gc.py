@@ -1,7 +1,5 @@
 """Tests that tombstone garbage collection on real nodes removes old deleted keys and frees their disk space."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

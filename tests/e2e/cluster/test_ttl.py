@@ -4,8 +4,6 @@ So that a busy machine cannot fail a test, a value that must still exist has a T
 for a value that must expire.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from itertools import cycle

@@ -1,7 +1,5 @@
 """Tests what operators are told when a majority of the members is up but cannot accept writes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests of rolling upgrades from the previous release, of their rollback, and of the refusal of older releases."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

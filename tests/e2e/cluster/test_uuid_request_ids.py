@@ -1,7 +1,5 @@
 """Tests that a write with a version 7 UUID is applied once through crashes, purges and an upgrade."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that a vote never has two winners, and a lock never has two holders, during partitions and node crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Tests of watch streams on real nodes, including node crashes, partitions, slow readers and revoked tokens."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import queue

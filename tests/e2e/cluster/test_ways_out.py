@@ -3,8 +3,6 @@
 The members are interchangeable, so the table has one cell for each combination of fates, in changing orders.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3

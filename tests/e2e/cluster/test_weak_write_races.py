@@ -1,7 +1,5 @@
 """Tests that an acknowledged weak write is not undone by an atomic operation that did not see it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

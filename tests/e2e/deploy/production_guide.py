@@ -1,7 +1,5 @@
 """The code blocks of docs/guides/production.md, and a shell that runs them."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Run a real nginx or HAProxy on the loopback interface, with the sample configuration from deploy/proxies/."""
 
-from __future__ import annotations
-
 import getpass
 import shutil
 import socket

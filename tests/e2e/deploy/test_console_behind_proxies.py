@@ -1,7 +1,5 @@
 """The console behind nginx and HAProxy: its writes, and its page while two of three nodes are stopped."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """In a real browser, a page from another origin cannot write to a local node that requires no token."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import re

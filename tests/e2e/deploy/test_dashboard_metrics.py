@@ -3,8 +3,6 @@
 The metrics reference must list exactly the node's metrics.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from contextlib import closing

@@ -3,8 +3,6 @@
 `make production-test` runs the complete guide, with systemd, ssh, Prometheus and Compose.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -6,8 +6,6 @@ request would bypass the proxy and its response would go to the next client. An 
 client's headers, including that client's token.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import re

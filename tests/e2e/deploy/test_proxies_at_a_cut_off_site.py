@@ -1,7 +1,5 @@
 """nginx and HAProxy at the site of the node n1, while n2 and n3 are near, distant or cut off."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager

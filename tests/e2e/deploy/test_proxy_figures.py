@@ -1,7 +1,5 @@
 """Compares the nodes' request counts with the access log of a real nginx, under overload and without a quorum."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

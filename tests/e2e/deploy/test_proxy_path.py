@@ -1,7 +1,5 @@
 """The clients, the commands and the console below the path /kvstore/ of nginx and HAProxy, with tokens and TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Weak requests through the Python client and HAProxy, at a cut-off site with the nodes n1 and n4."""
 
-from __future__ import annotations
-
 import re
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path

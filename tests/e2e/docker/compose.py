@@ -1,7 +1,5 @@
 """Run `docker compose` or `docker-compose` on a separate project with its own ports."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ Only addresses, ports and names are replaced. Run this file with `make productio
 it, because it installs everything and takes minutes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Evaluate the alert rules with promtool: each alert fires for its problem, and none fires on a healthy cluster."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

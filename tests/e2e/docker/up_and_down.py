@@ -4,8 +4,6 @@ Run this file with `make docker-test`. `make test` does not collect it, because 
 tests run with `docker compose` and with docker-compose 1.29, whichever are installed.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -3,8 +3,6 @@
 Django ships its tests only in its source archive, so the program downloads the archive of the installed version.
 """
 
-from __future__ import annotations
-
 import importlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A Django cache with the weak level works at a site that is cut off."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

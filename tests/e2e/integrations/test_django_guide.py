@@ -1,7 +1,5 @@
 """Builds the site of docs/guides/django.md from its code blocks, and runs it as a server on a file and on a cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A Django cache with `ignore_outages` on real nodes that hang or lack a quorum."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The repair of the writes that a Django cache with `ignore_outages` has skipped, on a node and on etcd."""
 
-from __future__ import annotations
-
 import json
 import secrets
 import subprocess

@@ -1,7 +1,5 @@
 """KvstoreUser in real Locust processes, on nodes with tokens and TLS."""
 
-from __future__ import annotations
-
 import csv
 import json
 import signal

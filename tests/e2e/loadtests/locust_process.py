@@ -1,7 +1,5 @@
 """Run Locust in a separate process, because its monkey-patching of the standard library must not affect the tests."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

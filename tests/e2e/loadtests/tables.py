@@ -1,7 +1,5 @@
 """Reads the Markdown tables that the benchmarks print."""
 
-from __future__ import annotations
-
 import click
 from click.testing import CliRunner
 

@@ -1,7 +1,5 @@
 """Short runs of benchmarks on real nodes, to check that the nodes accept every kind of request that they send."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A short run of `make loadtest` with the chaos profile: real nodes, Locust with workers, and the report files."""
 
-from __future__ import annotations
-
 import csv
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Very short runs of the client and CLI benchmarks on real nodes: each prints a complete table."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

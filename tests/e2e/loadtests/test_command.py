@@ -1,7 +1,5 @@
 """Tests of `python -m loadtests COMMAND`, and of the released ways to call the same programs."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

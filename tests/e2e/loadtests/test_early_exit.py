@@ -1,7 +1,5 @@
 """A load test that is interrupted or cannot start reports the reason and leaves no process behind."""
 
-from __future__ import annotations
-
 import csv
 import os
 import signal

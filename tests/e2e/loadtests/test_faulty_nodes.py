@@ -1,7 +1,5 @@
 """The load test detects a node that loses writes, which shows that its correctness check can fail."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A load test that did not generate the planned load says so."""
 
-from __future__ import annotations
-
 import csv
 import json
 import signal

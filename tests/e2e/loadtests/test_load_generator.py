@@ -1,7 +1,5 @@
 """The open-loop and closed-loop load generators, against a server with fixed responses."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """Very short runs of the benchmarks of work on many keys: each prints a complete table."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

@@ -1,7 +1,5 @@
 """The benchmark of the optimisations patches private names, so these tests show when a change has broken it."""
 
-from __future__ import annotations
-
 import pytest
 
 from loadtests.bench.optimisations.command import gain_interval, gain_percent, main

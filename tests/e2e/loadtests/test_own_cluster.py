@@ -1,7 +1,5 @@
 """`kvstore loadtest` on a cluster that has tokens, TLS and data of its own."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Compares the rate and the latencies of a load test with the record of a proxy, also while the store is paused."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """The report's counts, rates and percentiles agree with the record of a proxy, and a slow generator gets a warning."""
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import json

@@ -1,7 +1,5 @@
 """A very short run of the benchmarks across sites prints complete tables."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

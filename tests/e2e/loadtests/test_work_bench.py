@@ -1,7 +1,5 @@
 """The counts of `make bench-work` repeat, and show which function has changed between two commits."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.loadtests.test_client_bench import run

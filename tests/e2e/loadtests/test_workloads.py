@@ -1,7 +1,5 @@
 """Compares the workload of a load test with the requests that a proxy has recorded during the same run."""
 
-from __future__ import annotations
-
 import json
 import signal
 import zlib

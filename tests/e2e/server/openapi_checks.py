@@ -4,8 +4,6 @@ A node may reject a request that matches the schema, because of the stored data 
 module lists those expected rejections, and the other documented responses that schemathesis would count as failures.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import schemathesis

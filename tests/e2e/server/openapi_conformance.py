@@ -3,8 +3,6 @@
 This test is not in the default suite, because its requests are random and it takes a minute.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

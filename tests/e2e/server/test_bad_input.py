@@ -3,8 +3,6 @@
 After each test, no node may have restarted, become unready or logged a stack trace.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Tests that a node keeps responding, and stops on SIGTERM, while a file that it reads or writes is blocked."""
 
-from __future__ import annotations
-
 import json
 import os
 from concurrent.futures import ThreadPoolExecutor

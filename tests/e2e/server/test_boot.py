@@ -1,7 +1,5 @@
 """Tests that slow or late DNS, or a clock that is behind at boot, only delays a node's start."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing

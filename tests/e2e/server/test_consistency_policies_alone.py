@@ -1,7 +1,5 @@
 """Tests that a node without a majority follows the consistency settings of policies, also after a restart."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing, suppress
 from pathlib import Path

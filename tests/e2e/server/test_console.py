@@ -1,7 +1,5 @@
 """Tests of the web console in real Chromium, against nodes with token authentication and without anti-entropy."""
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64encode

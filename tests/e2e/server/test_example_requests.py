@@ -1,7 +1,5 @@
 """The examples' request functions keep a weak write weak, apply a write once, and never deny one that was applied."""
 
-from __future__ import annotations
-
 import json
 import re
 import socket

@@ -1,7 +1,5 @@
 """Runs the commands of the HTTP guides on nodes that require tokens, and compares their output with the pages."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Tests of the size limits and memory use of a real node when small requests refer to large values."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """The JavaScript and Go examples neither lose nor double an increment when a node dies and a holder is paused."""
 
-from __future__ import annotations
-
 import re
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that a node's memory follows its live data."""
 
-from __future__ import annotations
-
 import platform
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests which requests a node accepts with offline tokens while the two other nodes are stopped."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import closing

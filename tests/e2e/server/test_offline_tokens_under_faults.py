@@ -1,7 +1,5 @@
 """Tests of offline tokens across restarts and revocations, and with open streams and the Python client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that responses stay truthful when an open-loop load exceeds the nodes' limit on requests in flight."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

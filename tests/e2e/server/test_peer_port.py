@@ -1,7 +1,5 @@
 """Tests of invalid or unauthenticated connections to a peer port: the node closes them, logs why, and stays healthy."""
 
-from __future__ import annotations
-
 import hmac
 import os
 import shutil

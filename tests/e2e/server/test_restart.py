@@ -1,7 +1,5 @@
 """Tests of restarts: versions keep increasing, a data directory is tied to its node, and shutdown drains requests."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from collections import Counter

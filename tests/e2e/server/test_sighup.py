@@ -1,7 +1,5 @@
 """SIGHUP never stops a node. It makes the node reload its certificates and reopen its audit log."""
 
-from __future__ import annotations
-
 import os
 import signal
 import ssl

@@ -1,7 +1,5 @@
 """Tests that delay one part of a real cluster, and check that the log, `kvstore trace` and spans name that part."""
 
-from __future__ import annotations
-
 import json
 import socket
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests of TLS on the HTTP and peer ports: which certificates are accepted, and which errors each side reports."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

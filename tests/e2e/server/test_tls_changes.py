@@ -1,7 +1,5 @@
 """Tests that a cluster can switch to TLS and tokens, and to another CA, without any client error."""
 
-from __future__ import annotations
-
 import ssl
 import threading
 from collections.abc import Iterator

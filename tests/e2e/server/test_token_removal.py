@@ -1,7 +1,5 @@
 """Tests that a cluster removes expired tokens, but never because of one wrong clock."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that rotating an access token locks out no application, across restarts, upgrades and rollbacks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that creating or revoking an access token takes effect on all nodes, even during a network partition."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

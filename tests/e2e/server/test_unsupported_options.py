@@ -4,8 +4,6 @@ The routes come from the node's OpenAPI document, which test_openapi.py compares
 from that document and from the source, so a new route or option is covered without a change here.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -8,8 +8,6 @@ The exit code is 9 if a guarantee was violated, 1 if a fault had no observed eff
 otherwise. The histories of runs that were not valid are kept, and their paths are printed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import datetime

@@ -1,7 +1,5 @@
 """An HTTP proxy that makes a real node appear to have one deliberate bug. `kvstore verify` must detect each bug."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """The table and the exit code of the fault matrix (campaign.py)."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """`kvstore verify --endpoints` detects nodes with deliberate bugs, which shows that its checks can fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from itertools import starmap

@@ -1,7 +1,5 @@
 """`kvstore verify --local` runs all workloads during membership changes and finds no violation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

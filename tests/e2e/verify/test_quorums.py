@@ -1,7 +1,5 @@
 """The quorums workload of `kvstore verify` tells a cluster that keeps the rule for R + W > N from one that does not."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import permutations, starmap
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the tests of this directory in virtual time, except for the modules that use real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Lock clients for tests on the in-process cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count

@@ -1,7 +1,5 @@
 """Helpers that inspect and prepare the replicas of an in-process cluster."""
 
-from __future__ import annotations
-
 from collections import Counter
 from copy import deepcopy
 

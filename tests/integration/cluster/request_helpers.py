@@ -1,7 +1,5 @@
 """Helpers that send requests to an in-process cluster, and that intercept the changes that a node submits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable
 

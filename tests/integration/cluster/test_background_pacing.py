@@ -1,7 +1,5 @@
 """Tests that partition transfers and the scrub slow down in proportion to client traffic."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

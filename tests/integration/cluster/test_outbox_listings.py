@@ -1,7 +1,5 @@
 """Tests the cost of a listing at a node whose outbox has weak changes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the requests for which the router starts a task."""
 
-from __future__ import annotations
-
 import gc
 
 from kvstore.cluster.model.consistency import Level

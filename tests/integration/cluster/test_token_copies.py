@@ -1,7 +1,5 @@
 """Tests that five members confirm the token table while its replicas are down, and never an outdated one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from itertools import combinations

@@ -4,8 +4,6 @@ Run one with `python -m tests.integration.storage.child_processes TASK DIRECTORY
 lines on standard output.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

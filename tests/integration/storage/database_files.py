@@ -1,7 +1,5 @@
 """Helpers that create a node's SQLite database, query it directly, and corrupt its bytes."""
 
-from __future__ import annotations
-
 import random
 import re
 import sqlite3

@@ -1,7 +1,5 @@
 """Key states whose keys, values and content types are easy to find in the raw bytes of a database file."""
 
-from __future__ import annotations
-
 from kvstore.storage.record import Record, ReplicaState
 
 KEY_COUNT = 300

@@ -1,7 +1,5 @@
 """Tests that a disk quota counts as a full disk. Only root can set a real quota, so a preloaded library imitates it."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

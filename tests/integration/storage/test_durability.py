@@ -1,7 +1,5 @@
 """Acknowledged writes survive killed processes and failed commits, and are synced before they are acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess

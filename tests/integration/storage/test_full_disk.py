@@ -1,7 +1,5 @@
 """SqliteEngine on a disk that is really full. The disk is a small tmpfs in a private mount namespace."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

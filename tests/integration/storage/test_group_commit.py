@@ -1,7 +1,5 @@
 """GroupCommit: writes share transactions, keep their order, and are reported as durable only after the commit."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 

@@ -1,7 +1,5 @@
 """A database with the layout of 0.1.0 is migrated when it is opened, and loses nothing if that fails."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

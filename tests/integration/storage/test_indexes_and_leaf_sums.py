@@ -1,7 +1,5 @@
 """How SqliteEngine supports anti-entropy and garbage collection: its indexes by key hash and its leaf sums."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

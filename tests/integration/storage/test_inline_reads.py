@@ -1,7 +1,5 @@
 """Tests the lookups that run on the event loop instead of in a thread."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

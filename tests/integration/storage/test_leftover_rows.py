@@ -1,7 +1,5 @@
 """Tests a page that has split and lost its write, so that it keeps an earlier copy of a row that has moved on."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Most tests check one rule: `inspect_log` returns a reason if and only if SQLite has lost a commit.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """A database with malformed pages: reads and commits report the corruption, and the database is then replaced."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """SqliteEngine while another program, such as a backup tool or the sqlite3 shell, has the database open."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """SqliteEngine returns the space of deleted rows and of a long write-ahead log to the file system."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from pathlib import Path

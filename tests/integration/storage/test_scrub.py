@@ -1,7 +1,5 @@
 """The scrub finds silent corruption in a SQLite database file, and `repair_rows` removes the corruption."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """SharedFile, the SQLite file behind `kvstore.open`: rejected files, transactions, corruption, forks and crashes."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Behaviour specific to SqliteEngine: checksums, rejected databases, PRAGMAs, file permissions and threads."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Tests that a node and a local file refuse a SQLite that is too old."""
 
-from __future__ import annotations
-
 import sqlite3
 
 import pytest

@@ -1,7 +1,5 @@
 """SqliteEngine refuses a write-ahead log from an earlier copy pass, and accepts every log that a crash can leave."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Awaitable, Callable
 from pathlib import Path

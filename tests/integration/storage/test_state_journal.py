@@ -3,8 +3,6 @@
 After any sequence of flushes, rollbacks, crashes and direct writes, a load must return the last committed state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The rows for Django, the `limits` library, Locust and the Consul gateway."""
 
-from __future__ import annotations
-
 import json
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The row for ordinary calls, which shows that each column does what it says."""
 
-from __future__ import annotations
-
 from kvstore import errors
 
 

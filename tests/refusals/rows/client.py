@@ -1,7 +1,5 @@
 """The rows for the client's lasting work. A call that waits may end only if its access is denied, and must say so."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import kvstore

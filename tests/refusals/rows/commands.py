@@ -1,7 +1,5 @@
 """The rows for the commands that write many keys."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """A simulated host, which runs the server's Node without its HTTP API on an in-memory data directory."""
 
-from __future__ import annotations
-
 import asyncio
 from copy import deepcopy
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Variants of the product without one rule each, and the scenario that must notice it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 from unittest.mock import patch

@@ -4,8 +4,6 @@ Throughout every scenario, no node may vote without the keys that the cluster ha
 checks the state that the nodes reach once the faults have ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from unittest.mock import patch
 

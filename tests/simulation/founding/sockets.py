@@ -1,7 +1,5 @@
 """Simulated TCP between the processes of a SimulationLoop. No real socket is opened, and an address is only a port."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Runs a scenario with a seed, injects random faults, and checks the safety rule after every few milliseconds."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -3,8 +3,6 @@
 Each function injects its fault and describes it in the trace. A fault that repeats runs until it is cancelled.
 """
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from random import Random

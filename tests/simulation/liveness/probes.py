@@ -3,8 +3,6 @@
 The probes are the ordinary simulated clients with a stricter `call`, so the safety checks cover their requests too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

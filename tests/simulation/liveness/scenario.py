@@ -1,7 +1,5 @@
 """The script of a liveness run, which follows the short phase of random load and faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import combinations, count

@@ -1,7 +1,5 @@
 """The options of a liveness run. Its *shape* names the lasting fault, or the control that runs instead of one."""
 
-from __future__ import annotations
-
 from random import Random
 
 from tests.simulation.liveness.lasting_faults import FAULTS

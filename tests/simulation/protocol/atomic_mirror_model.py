@@ -5,8 +5,6 @@ their intents. The watch promises as little as a real one: it reorders keys, ski
 before or after its outcome, sometimes without its transaction or although it was rolled back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from random import Random

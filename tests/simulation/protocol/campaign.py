@@ -3,8 +3,6 @@
 The command prints the failing seeds of each preset, and exits with 1 if there were any.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Proposers for the register model that take the fast paths of cluster/coordination/writing/primary.py."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack, is_plain_put
 from kvstore.cluster.protocol.messages.replication import Accept, Accepted, Change, NoReply, PeerResult, Prepare
 from kvstore.cluster.protocol.prepared import PreparedBallot, RecordSummary, prepared_from, summary_of

@@ -4,8 +4,6 @@ Retries of the request reach any node, and other nodes abort its attempts. Clock
 arrive in any order. The acceptor and the commit rule are the product's.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ The clock jumps by days in both directions, and any time may pass between the st
 for the lock's state and for tokens are the product's. Consensus is left out, so each register is a single value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from random import Random
 

@@ -5,8 +5,6 @@ meet other transactions, and stop at any step, which includes a crash of their c
 tells its client that it had no effect, or runs again alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Generator
 from functools import partial
 from types import coroutine

@@ -5,8 +5,6 @@ never reach a majority. They restart, and their replies to heartbeats are delaye
 never use a ballot below a hidden write that was acknowledged more than HIDDEN_MS_MAX ago.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 from kvstore.cluster.coordination.weak_writing.minority_writes import FOLLOW_S

@@ -4,8 +4,6 @@ By the definition of Herlihy and Wing (1990), each call takes effect at one mome
 with an unknown outcome may take effect at any moment after its start, or never.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ time. Transactions lock both keys, values expire by clocks that differ, tombston
 other replicas. One serial order must explain all results. The model has no holds, because no result depends on them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

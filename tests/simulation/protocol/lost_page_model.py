@@ -4,8 +4,6 @@ The sum of the key's hash tree leaf survives the restart, so a check of the leaf
 a random quorum, so any replica can lag behind. Consensus is left out: a record is its ballot, and 0 stands for no row.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 MUTANTS = (

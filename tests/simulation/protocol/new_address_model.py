@@ -4,8 +4,6 @@ One member restarts at changing addresses. Its clones start at any free address,
 entry leads to them. Connections break, and questions to other members go unanswered. No member may ever use a clone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 

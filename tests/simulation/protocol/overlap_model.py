@@ -6,8 +6,6 @@ value under a new ballot. A read must not return anything older than a write tha
 A fourth node coordinates weak writes without being a replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ different rates, and distant members get longer grants. No member may hold a lea
 last change which is in force.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache, partial

@@ -15,8 +15,6 @@ A replica may drop the key once no epoch that it serves needs the key. The model
 successor. The full simulator tests that assumption.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from dataclasses import dataclass, field
 from random import Random

@@ -8,8 +8,6 @@ The recovery's ballot must exceed all earlier ones. It must not increase the lea
 must not take longer than the clocks can differ.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 

@@ -16,8 +16,6 @@ delivered again to every replica, and a last read must still fit the history.
 A mutant passes Rules in which one rule is missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
 from random import Random

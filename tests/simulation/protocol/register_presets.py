@@ -1,7 +1,5 @@
 """The presets of the register model, and the function that checks one schedule."""
 
-from __future__ import annotations
-
 from tests.simulation.protocol.linearizability import is_linearizable
 from tests.simulation.protocol.register_model import RegisterModel, Rules, ScheduleOptions
 

@@ -11,8 +11,6 @@ A write has taken effect once a quorum has accepted a ballot that contains it. T
 * A successful response, replayed or not, has the version and the value of the write that took effect.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field
 from random import Random

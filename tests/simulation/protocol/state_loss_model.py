@@ -6,8 +6,6 @@ Messages are lost between all steps, recoveries crash and start again, and messa
 arrive later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any
 

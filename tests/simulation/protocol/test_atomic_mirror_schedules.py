@@ -1,7 +1,5 @@
 """Tests that an atomic mirror shows whole transactions in the model, and that the schedules catch each mutant."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.protocol.atomic_mirror_model import MUTANTS, AtomicMirrorModel

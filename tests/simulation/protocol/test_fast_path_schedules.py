@@ -1,7 +1,5 @@
 """Tests the fast paths of the primary under random schedules, and that the schedules catch their mutants."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

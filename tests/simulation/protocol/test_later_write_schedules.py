@@ -1,7 +1,5 @@
 """Tests under random schedules that no prepared ballot is used below a hidden weak write."""
 
-from __future__ import annotations
-
 from kvstore.cluster.protocol.prepared import BallotExpiry
 from tests.simulation.protocol.later_write_model import is_correct
 

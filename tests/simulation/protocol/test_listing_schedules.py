@@ -1,7 +1,5 @@
 """Tests that snapshot listings are strictly serializable in the model, and that the schedules catch each mutant."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.protocol.listing_model import MUTANTS, ListingModel

@@ -1,7 +1,5 @@
 """Tests under random schedules that reads with R + W > N miss no write, and that the schedules catch each mutant."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.protocol.reader import StrongRead

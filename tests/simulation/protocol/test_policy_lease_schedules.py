@@ -1,7 +1,5 @@
 """Tests under random schedules that no member holds a lease on a policy that has been replaced."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.history.lease import PolicyLease

@@ -1,7 +1,5 @@
 """Tests that moving a key between replica sets under load loses nothing, and that each rule for this is needed."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.membership.topology import ChangePhase

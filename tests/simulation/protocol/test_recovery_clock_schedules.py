@@ -1,7 +1,5 @@
 """Tests under random schedules that a recovery passes all forgotten ballots without running ahead of the clocks."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.recovery.forgotten_ballots import ForgottenBallots

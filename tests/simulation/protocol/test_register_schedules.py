@@ -3,8 +3,6 @@
 A failure prints the preset and the seed. `RegisterModel(seed, PRESETS[name], Rules())` replays that schedule.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

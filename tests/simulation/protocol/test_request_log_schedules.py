@@ -1,7 +1,5 @@
 """Tests retry-safe writes under random schedules, with a mutant for each rule that makes retries safe."""
 
-from __future__ import annotations
-
 from collections import Counter
 from unittest.mock import patch
 

@@ -4,8 +4,6 @@ A failure prints the preset and the seed. `StateLossModel(seed, PRESETS[name], R
 schedule.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.protocol.register_model import Rules

@@ -1,7 +1,5 @@
 """Tests under random schedules that no majority confirms a token table that lacks an acknowledged change."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.tokens.lease import TokenLease

@@ -1,7 +1,5 @@
 """Tests that transactions are strictly serializable in the model, and that the schedules catch each mutant."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

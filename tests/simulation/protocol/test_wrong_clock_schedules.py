@@ -1,7 +1,5 @@
 """Tests weak writes under random schedules in which one node's clock is far ahead."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from dataclasses import replace
 from typing import Any

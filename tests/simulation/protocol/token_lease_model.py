@@ -5,8 +5,6 @@ epochs. The table is a register on three of them, and the coordinator of a chang
 copy that is confirmed since some time must have every change that was acknowledged before that time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Set
 from functools import cache, partial
 from random import Random

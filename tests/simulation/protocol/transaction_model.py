@@ -5,8 +5,6 @@ minutes. Plain writes overwrite intents, any node may resolve any intent at any 
 One serial order must explain all results.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from functools import cache, partial

@@ -5,8 +5,6 @@ every replica has refused because of such a record restarts with a higher ballot
 never appear after it was reported as not applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Consul's keys, sessions and transactions, with the differences that docs/guides/consul.md lists."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections import defaultdict
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """What `kvstore copy` does to its target, as docs/guides/copy.md describes it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import inf
 

@@ -1,7 +1,5 @@
 """Django's cache API on a store, as docs/guides/django.md describes it. The methods have Django's signatures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """What a list of the changes under a prefix must say about the changes that it leaves out."""
 
-from __future__ import annotations
-
 from itertools import dropwhile, pairwise
 
 from tests.specification.model.history import History

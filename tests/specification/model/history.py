@@ -1,7 +1,5 @@
 """The history of keys, as docs/guides/history.md describes it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The error codes and the conditional headers of docs/reference/http.md."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tests.specification.model.state import Change, Version

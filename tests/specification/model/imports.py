@@ -1,7 +1,5 @@
 """What `kvstore import` reads from a file or a directory, as docs/guides/import-export.md#formats describes it."""
 
-from __future__ import annotations
-
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads, writes and transactions. Every call on a single key is a transaction with one operation."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Listings, counts and prefix deletes. They see only the keys that the caller may read."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.specification.model.keys import Keys, Operation

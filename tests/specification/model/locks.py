@@ -1,7 +1,5 @@
 """Locks, semaphores and votes. An election is the lock of the same name, and its term is the fencing token."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from math import inf

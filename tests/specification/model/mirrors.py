@@ -1,7 +1,5 @@
 """What a mirror may show, and what it may pass to its `on_change` function."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Setting and removing policies. State.history_policy() and State.size_limit() say which one applies to a key."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """How many replicas a request needs, and whether it is served while some of them are down."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

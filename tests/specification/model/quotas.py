@@ -1,7 +1,5 @@
 """Quotas, as docs/guides/quotas.md describes them for one writer."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The three strategies of the `limits` library, as docs/guides/fastapi.md describes them. Times are Unix times."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import floor, inf
 

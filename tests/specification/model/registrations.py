@@ -1,7 +1,5 @@
 """Registered keys, which a client rewrites after each third of their TTL."""
 
-from __future__ import annotations
-
 from tests.specification.model.keys import Keys, Operation
 from tests.specification.model.state import Registration
 

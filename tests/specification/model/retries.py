@@ -1,7 +1,5 @@
 """Idempotency keys. A call that repeats one gets the first result, and changes nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

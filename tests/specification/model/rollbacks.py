@@ -1,7 +1,5 @@
 """Returning a key to one of its versions, and a prefix to a moment."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The secrets of one access token, and when each stops working. Times are in seconds."""
 
-from __future__ import annotations
-
 from math import inf
 
 

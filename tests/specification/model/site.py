@@ -1,7 +1,5 @@
 """A node that is cut off from the others, and what becomes of its weak writes when it is reconnected."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, NamedTuple
 

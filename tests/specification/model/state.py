@@ -1,7 +1,5 @@
 """A store is a clock and a list of all the states that it has had. Times are Unix times in seconds."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The whole model, and what a restore from a backup does to it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from tests.specification.model.gaps import Gaps

@@ -1,7 +1,5 @@
 """What a watch must deliver, and what it may deliver, as "Guarantees" in docs/guides/watch.md describes it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

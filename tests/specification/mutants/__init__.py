@@ -3,8 +3,6 @@
 A mutant replaces a piece of source code in memory, so no file is changed.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import gc

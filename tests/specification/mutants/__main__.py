@@ -4,8 +4,6 @@ Only a wrong result counts as a catch. A programming error, a crash or a timeout
 fault, so such a mutant is reported as broken.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

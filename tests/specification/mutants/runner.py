@@ -1,7 +1,5 @@
 """Runs examples on a mutant in a child process, and classifies the result."""
 
-from __future__ import annotations
-
 import gc
 import io
 import logging

@@ -1,7 +1,5 @@
 """The base of the rules that do not use the shared model, such as those for an adapter or a gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any
 

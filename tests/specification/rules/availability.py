@@ -1,7 +1,5 @@
 """The rule for the check that says whether all keys are served, and whether members may stop."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from http import HTTPStatus
 

@@ -1,7 +1,5 @@
 """The rules for full and incremental backups, and for restoring them."""
 
-from __future__ import annotations
-
 from copy import deepcopy
 from pathlib import Path
 from typing import Any, NamedTuple

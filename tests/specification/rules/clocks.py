@@ -1,7 +1,5 @@
 """The rules in which clocks jump, and are corrected."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime

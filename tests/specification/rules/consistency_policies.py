@@ -3,8 +3,6 @@
 The rules use keys outside the model, and compare each call's receipt with what the manual promises.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import kvstore

@@ -1,7 +1,5 @@
 """The rules for the Consul gateway."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Sends requests to Consul gateways, and compares their responses with the model. The rules are in consul.py."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, NamedTuple
 

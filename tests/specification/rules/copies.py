@@ -1,7 +1,5 @@
 """The rules for `kvstore copy` to a standby, which has keys and policies of its own."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

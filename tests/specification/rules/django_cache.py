@@ -1,7 +1,5 @@
 """The rules for the Django cache backend and the session engine."""
 
-from __future__ import annotations
-
 import logging
 import pickle
 import time

@@ -1,7 +1,5 @@
 """The rules for Django caches with `ignore_outages`, on a node that stops and starts again."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.contrib.sessions.backends import cache as cache_sessions

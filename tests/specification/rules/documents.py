@@ -1,7 +1,5 @@
 """The JSON that the commands and the HTTP API have in common."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode, b64encode
 from dataclasses import replace

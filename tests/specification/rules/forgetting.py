@@ -1,7 +1,5 @@
 """The rules that let days pass, after which only the live data may take space."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import kvstore

@@ -1,7 +1,5 @@
 """The rules for policies and for reading and erasing history."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import kvstore

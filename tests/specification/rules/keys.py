@@ -1,7 +1,5 @@
 """The rules for the remaining calls on single keys, for consistency levels and for batches."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

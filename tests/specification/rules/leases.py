@@ -1,7 +1,5 @@
 """Tracks the locks that the commands or plain HTTP requests hold. Nothing renews their leases in the background."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The rules for the limits of docs/reference/limits.md. A request at a limit succeeds, and one beyond it is refused."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace

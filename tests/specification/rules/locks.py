@@ -1,7 +1,5 @@
 """The rules for locks, semaphores, elections, fencing tokens and votes."""
 
-from __future__ import annotations
-
 import asyncio
 from copy import deepcopy
 from dataclasses import replace

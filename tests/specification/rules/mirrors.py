@@ -1,7 +1,5 @@
 """The rules for mirrors, which stay open while the other rules run."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

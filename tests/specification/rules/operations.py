@@ -1,7 +1,5 @@
 """Draws operations that sit at the edge of their conditions, and converts them for the client."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """The rules for a restart, and for a node that is cut off while the other rules go on at the majority."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from dataclasses import replace
 from http import HTTPStatus

@@ -4,8 +4,6 @@ A write that overlaps the change may follow the old or the new policy, so the mo
 checks what must hold in both cases instead, on keys outside the model.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The rules for quotas. The limits lie close to the usage, so that every kind of write meets them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

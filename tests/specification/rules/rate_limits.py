@@ -1,7 +1,5 @@
 """The rules for the storage of the `limits` library."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 

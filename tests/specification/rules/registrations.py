@@ -1,7 +1,5 @@
 """The rules for registered keys, which the client renews in the background."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.specification.machine import step

@@ -1,7 +1,5 @@
 """The rules for idempotency keys, and for the retries of the client."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, NamedTuple
 

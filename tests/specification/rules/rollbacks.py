@@ -1,7 +1,5 @@
 """The rules for rolling back a key or a prefix."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.specification.comparison import require

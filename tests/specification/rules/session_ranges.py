@@ -1,7 +1,5 @@
 """The rules for batches, listings and counts in a session. outages.py has the one for a cut-off site."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.specification.machine import step

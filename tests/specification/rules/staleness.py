@@ -3,8 +3,6 @@
 Every result must be a state that the key had within the bound, and within the age in its receipt.
 """
 
-from __future__ import annotations
-
 from contextlib import closing
 from datetime import timedelta
 from typing import Any

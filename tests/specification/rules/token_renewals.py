@@ -1,7 +1,5 @@
 """The rules for extending, rotating and removing an access token."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
 from typing import Any

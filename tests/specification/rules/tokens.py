@@ -1,7 +1,5 @@
 """The rules for managing access tokens, which only a cluster has. All other rules use these tokens."""
 
-from __future__ import annotations
-
 import kvstore
 from tests.specification.comparison import require
 from tests.specification.machine import Caller, Machine, step

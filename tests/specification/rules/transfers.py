@@ -1,7 +1,5 @@
 """The rules for `kvstore export` and `kvstore import`."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from base64 import b64decode

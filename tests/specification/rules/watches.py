@@ -1,7 +1,5 @@
 """The rules for watches, which stay open or wait to be resumed while the other rules run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

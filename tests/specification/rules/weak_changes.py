@@ -1,7 +1,5 @@
 """The rules for weak increments and appends on a healthy store. outages.py has those at a cut-off site."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import product
 from typing import Any

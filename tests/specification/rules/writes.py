@@ -1,7 +1,5 @@
 """The basic writes and passing time, which every machine needs to fill its store."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.specification.comparison import require

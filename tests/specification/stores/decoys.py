@@ -1,7 +1,5 @@
 """Keys, locks, votes and policies just outside a namespace. The model lacks them, so showing one is a mismatch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import kvstore

@@ -1,7 +1,5 @@
 """Runs the client, the commands and the nodes on one event loop, in real or in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

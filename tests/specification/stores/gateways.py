@@ -1,7 +1,5 @@
 """Runs a Consul gateway on the virtual event loop, and sends HTTP requests to it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

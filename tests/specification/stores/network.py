@@ -1,7 +1,5 @@
 """Maps each TCP port to a Unix socket, which unlike TCP delivers as soon as it sends, and injects faults."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

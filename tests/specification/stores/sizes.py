@@ -1,7 +1,5 @@
 """Shrinks the product's pages, blocks and batches to a few entries, so that a few keys cross every boundary."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The kinds of store. Each starts empty, and stops when its environment is closed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sqlite3

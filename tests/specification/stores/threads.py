@@ -4,8 +4,6 @@ A synchronous client would block the only thread. Wherever it waits, it runs the
 its own background work go on.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sqlite3

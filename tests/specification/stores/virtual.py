@@ -3,8 +3,6 @@
 Nothing is ever in flight outside the event loop, so it can skip to its next timer whenever all tasks wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """A helper for tests that inspect every command of the command line."""
 
-from __future__ import annotations
-
 import click
 
 from kvstore.cli import main as program

@@ -1,7 +1,5 @@
 """A builder of `/v1/cluster` responses for tests of the command line."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

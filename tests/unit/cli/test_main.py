@@ -1,7 +1,5 @@
 """Tests of the command-line entry point without a cluster: help, imports, environment variables and exit codes."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

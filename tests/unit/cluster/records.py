@@ -1,7 +1,5 @@
 """Builders of records and changes for tests of fencing tokens and the GC watermark."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.changes import PutChange, ReadBack
 from kvstore.cluster.model.requests import Condition, ConditionKind, FencingToken
 from kvstore.storage.record import Record, ReplicaState

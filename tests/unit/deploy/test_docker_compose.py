@@ -1,7 +1,5 @@
 """Static checks of docker-compose.yml: node settings, container privileges and images."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

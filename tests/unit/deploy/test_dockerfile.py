@@ -1,7 +1,5 @@
 """Static checks of the Dockerfile that need no Docker daemon."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.deployment_files import ROOT, dockerfile_stages

@@ -1,7 +1,5 @@
 """Static checks of the Grafana dashboard and its provisioning files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.deployment_files import DEPLOY, dashboard, load_yaml

@@ -1,7 +1,5 @@
 """Checks the Kubernetes manifest against the schemas, and checks its rules for placement, probes and updates."""
 
-from __future__ import annotations
-
 import copy
 import runpy
 from typing import Any

@@ -1,7 +1,5 @@
 """Static checks of the Prometheus configuration."""
 
-from __future__ import annotations
-
 import subprocess
 
 from tests.support.deployment_files import DEPLOY, dashboard_queries, load_yaml

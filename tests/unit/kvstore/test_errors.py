@@ -1,7 +1,5 @@
 """Tests of the hierarchy of the public error classes and of their error codes."""
 
-from __future__ import annotations
-
 import inspect
 import pickle
 import re

@@ -1,7 +1,5 @@
 """Tests of the names that `import kvstore` exports, and that the import is cheap."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests of the public value classes."""
 
-from __future__ import annotations
-
 from kvstore.values import LockLease
 
 

@@ -1,7 +1,5 @@
 """The search for the capacity, and the figures of a step."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection
 from itertools import combinations

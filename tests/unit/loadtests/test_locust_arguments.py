@@ -1,7 +1,5 @@
 """Each argument after `--` is obeyed or refused."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

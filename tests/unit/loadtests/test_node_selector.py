@@ -1,7 +1,5 @@
 """Tests of how a load test user chooses the node for each request."""
 
-from __future__ import annotations
-
 import json
 
 from kvstore.backends.cluster.routing.route import Destination

@@ -1,7 +1,5 @@
 """Tests of the load profiles, which set the number of users over time."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.loadtest.profiles import Profile, soak, spike, steps

@@ -1,7 +1,5 @@
 """The summary and the HTML report say why a load test did not pass."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of how the load test classifies responses."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

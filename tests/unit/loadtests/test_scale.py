@@ -1,7 +1,5 @@
 """Tests of the bounds on balance and data movement that docs/design/scale.md states."""
 
-from __future__ import annotations
-
 from loadtests.scale.cost_model import compute_figures
 
 

@@ -1,7 +1,5 @@
 """A pause gets a warning, whichever request happened to meet it."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.loadtest.stalls import stall_warning

@@ -1,7 +1,5 @@
 """Tests of loading the thresholds file and of checking measurements against it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

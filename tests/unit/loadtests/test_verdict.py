@@ -1,7 +1,5 @@
 """Tests of the verdict of a load test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The mixes and the distributions of a workload, and the names of its requests."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 from math import sqrt

@@ -1,7 +1,5 @@
 """Tests of merging and hashing the fencing tokens of a record."""
 
-from __future__ import annotations
-
 from kvstore.storage.fences import fences_digest, merge_fences
 from tests.unit.cluster.records import record
 

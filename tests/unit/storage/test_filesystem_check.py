@@ -1,7 +1,5 @@
 """Tests of recognising the file systems on which a node warns at its start."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

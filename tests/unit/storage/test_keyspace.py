@@ -1,7 +1,5 @@
 """Tests of key hashing and prefix ranges."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

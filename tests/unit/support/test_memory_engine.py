@@ -1,7 +1,5 @@
 """Tests of the fault injection of the in-memory storage engine: crashes, failed commits and delayed commits."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Encodes the body of a batch. The bytes must never change, because stored fingerprints of batches are their hashes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.api.bodies.operation_json import BatchBody, BatchOperation

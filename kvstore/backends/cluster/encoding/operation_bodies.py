@@ -3,8 +3,6 @@
 Import this module only where a batch or a transaction is sent, so that single-key commands start without it.
 """
 
-from __future__ import annotations
-
 from base64 import b64encode
 from collections.abc import Callable, Sequence
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Builds the HTTP requests for operations on single keys."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Converts the HTTP responses of nodes to the results and the errors of the Python API."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Callable, Mapping, Sequence

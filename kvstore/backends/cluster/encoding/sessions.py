@@ -4,8 +4,6 @@ Each request in a session tells the node the oldest version of the key that the 
 response is then recorded in the session. kvstore/api/headers/sessions.py defines the session's state.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Those errors have the same codes as invalid input, so only their texts tell them apart. Released texts never change.
 """
 
-from __future__ import annotations
-
 import re
 
 from kvstore.errors import KvstoreError, Unsupported

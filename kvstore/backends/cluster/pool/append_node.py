@@ -4,8 +4,6 @@ The first append chooses the node. Appends leave it when it fails, and when a mu
 earlier appends have been delivered. Other weak requests follow the appends, so that reads include them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 

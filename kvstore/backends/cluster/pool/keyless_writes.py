@@ -4,8 +4,6 @@ A node rejects such a key if the write is weak by default. A write without a key
 so the writes of other prefixes must keep theirs.
 """
 
-from __future__ import annotations
-
 from urllib.parse import quote
 
 from kvstore.api.paths import BATCH, LISTING

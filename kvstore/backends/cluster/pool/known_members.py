@@ -3,8 +3,6 @@
 The module does no I/O. member_follower.py fetches the reports, which are the nodes' responses to GET /v1/cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec

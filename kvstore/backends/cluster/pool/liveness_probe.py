@@ -5,8 +5,6 @@ that is working on a slow request. A short probe request tells the two apart, so
 a dead node nor gives up on a busy one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

@@ -9,8 +9,6 @@
   cluster's id. An advertised address must also have the random incarnation of a member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import logging

@@ -6,8 +6,6 @@ Blocking calls use a pool on any number of threads, beside an event loop. They t
 cause no more than an extra probe or a worse choice of node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

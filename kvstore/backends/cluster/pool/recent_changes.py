@@ -3,8 +3,6 @@
 Only that node lists a waiting change, and keeps a delete later than it. So those requests try that node first.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -5,8 +5,6 @@ the cluster's clock, so this module also tracks the clock of each node. kvstore/
 the format.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 Most requests need only try_fast_path(). If that attempt is slow, the next call of attempt() continues it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Builds the HTTP request for one attempt. The timeout, the TTL and the lock wait shrink from attempt to attempt."""
 
-from __future__ import annotations
-
 import math
 from functools import lru_cache
 from urllib.parse import quote, urlencode, urlsplit

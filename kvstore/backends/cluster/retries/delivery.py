@@ -5,8 +5,6 @@ write that cannot be retried also waits for a node that has closed its port to s
 requests. The errors are those of transport/connection_errors.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.api.bodies.shared_calls import Call

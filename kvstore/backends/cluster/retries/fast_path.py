@@ -4,8 +4,6 @@ That saves much of the client's processor time. Such an attempt does not join a 
 primary and be combined with other calls in one HTTP request.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kvstore.api.operations import ATOMIC_PATHS

@@ -5,8 +5,6 @@
 - A wait for a lock is also sent to the next node once its node is suspected to be down.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 

@@ -5,8 +5,6 @@ write falls back to the next if a node rejects one: a request id (pool/request_i
 an attempt may have been applied, the key no longer changes.
 """
 
-from __future__ import annotations
-
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.idempotency import generated_keys, request_ids, secret_checksums
 from kvstore.api.paths import TXN

@@ -3,8 +3,6 @@
 Each attempt has its own token, so that one whose response was lost can be released without affecting a later attempt.
 """
 
-from __future__ import annotations
-
 import os
 
 from kvstore.api.bodies.shared_calls import Call

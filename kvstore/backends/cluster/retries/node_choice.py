@@ -4,8 +4,6 @@ If there are several nodes, a write is sent only to one that has just responded.
 and a slow probe goes on while the next starts, because its node may only be far away.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING

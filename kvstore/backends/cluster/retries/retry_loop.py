@@ -1,7 +1,5 @@
 """Repeats the attempts of one request, until a response is final or the deadline has passed."""
 
-from __future__ import annotations
-
 import logging
 
 from kvstore.backends.cluster.retries.attempts import RequestAttempts

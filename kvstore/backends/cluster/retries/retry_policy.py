@@ -17,8 +17,6 @@ happened, the write is retried only at the same endpoint. A weak append also sta
 its order.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 

@@ -11,8 +11,6 @@ it. Two kinds of failure change that choice until the next refresh:
   cannot reach those sites either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from kvstore.backends.cluster.routing.round_trips import near_limit_s

@@ -8,8 +8,6 @@ calls. To prevent that, a call that has started a sample returns only when the s
 make its endpoint far.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Collection
 

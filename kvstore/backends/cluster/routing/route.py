@@ -16,8 +16,6 @@ The destination is derived from the method, path, query and headers. The keys of
 body, so the caller supplies one of them (Request.routing_key), which decides where the request goes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from urllib.parse import unquote, unquote_to_bytes
 

@@ -13,8 +13,6 @@
 Routing decides only the order in which endpoints are tried. It never changes the request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence

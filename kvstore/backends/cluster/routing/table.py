@@ -5,8 +5,6 @@ for the client, because of containers, port mappings or loopback addresses, so o
 The client learns which node is behind an endpoint from that endpoint's own response.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Annotated

@@ -3,8 +3,6 @@
 connection_errors.py describes the errors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

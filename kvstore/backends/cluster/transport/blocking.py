@@ -4,8 +4,6 @@ A call takes a connection out of the pool, and puts it back only after a complet
 a connection whose exchange was interrupted is never used again.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Awaitable, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ The sockets are non-blocking, and TLS runs on memory buffers. A connection there
 call, and works the same on any thread and under any monkey-patching.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import socket

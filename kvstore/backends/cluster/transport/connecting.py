@@ -4,8 +4,6 @@ Connecting has no timeout of its own, because a distant node needs several long 
 not ended, but others start beside it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 

@@ -7,8 +7,6 @@
 The messages are lower-case fragments, because the caller combines those of several endpoints into one message.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

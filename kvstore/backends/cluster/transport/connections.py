@@ -8,8 +8,6 @@ Requests to nodes use the small HTTP client (small_client.py). Importing aiohttp
 aiohttp is loaded only for streams and for etcd (see aiohttp_session.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """Caches the addresses of a client's host names, and says which nodes a URL stands for."""
 
-from __future__ import annotations
-
 import math
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The HTTP messages that all transports share: the encoding of a request, and the types of a response."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from enum import Enum

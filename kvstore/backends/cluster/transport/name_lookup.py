@@ -3,8 +3,6 @@
 The thread takes no lock and nobody joins it, so a lookup that hangs delays neither a call nor the program's exit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

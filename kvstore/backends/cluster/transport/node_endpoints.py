@@ -4,8 +4,6 @@ Such an endpoint is the URL with the socket address as its fragment: `http://sto
 connection goes to the address, and the Host header and the certificate check use the name. Users see only the URL.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from typing import Any

@@ -8,8 +8,6 @@ certain to be accepted if it was established soon after the client sent a reques
 This is the normal case, and costs nothing. On any other new connection, the client first sends a liveness probe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from kvstore.api.bodies.shared_calls import Call

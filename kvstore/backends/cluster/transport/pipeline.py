@@ -4,8 +4,6 @@ If nothing else is in progress, a call is written at once. Otherwise calls are c
 iteration, and are sent together as one shared request: POST /v1/calls (kvstore/api/bodies/shared_calls.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import defaultdict

@@ -3,8 +3,6 @@
 An HTTP request on the connection may combine several API calls. The connection gives each call its own response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """An incremental parser for one HTTP/1.1 response, and the check that its body is whole. It does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import lru_cache
 

@@ -6,8 +6,6 @@ use send_alone(). So does a request for which send() got no connection, because 
 errors.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Mapping

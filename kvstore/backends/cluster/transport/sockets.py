@@ -1,7 +1,5 @@
 """Creates and checks the client's TCP sockets, and closes them in a forked child process."""
 
-from __future__ import annotations
-
 import _socket
 import os
 import select

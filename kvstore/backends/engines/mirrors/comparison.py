@@ -9,8 +9,6 @@ When etcd restarts, all mirrors reconnect at once. If ten of 20,000 values of 10
 of the listing that follows it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE

@@ -1,7 +1,5 @@
 """Counts and lists the keys of a prefix at one revision, range by range and without their values."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace

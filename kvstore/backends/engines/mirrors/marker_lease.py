@@ -5,8 +5,6 @@ lease*, which has a random id and no keys. Leases and keys share one Raft log an
 lease has the same history up to that revision. Granting and revoking the lease create no revision.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import aclosing, suppress

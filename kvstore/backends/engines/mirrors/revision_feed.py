@@ -4,8 +4,6 @@ Each revision of etcd changes some key, so a watch of all keys reaches every rev
 from the mirrors' own, so that it can be dropped when it lags, costs too much or is not permitted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Iterator

@@ -8,8 +8,6 @@ Without the feed, a check reads how many keys the range has, and the revision of
 passed that revision has every key of the range, and it has missed no deletion if it also has the same number of keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress

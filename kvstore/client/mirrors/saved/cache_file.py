@@ -1,7 +1,5 @@
 """Reads and writes the `cache_file` of a mirror, which any number of processes of one user may share."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

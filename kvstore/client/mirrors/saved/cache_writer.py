@@ -1,7 +1,5 @@
 """Decides when a mirror saves to its cache file, and keeps that work off the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial

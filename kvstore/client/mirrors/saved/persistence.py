@@ -1,7 +1,5 @@
 """Keeps a mirror's state where a later process finds it: in the log that workers share, and in the cache file."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from math import inf

@@ -10,8 +10,6 @@ A value or a deletion replaces the saved one in four cases:
 Only times from the same monotonic clock are compared. The last rule also holds after a restore has lowered versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from math import inf
 

@@ -4,8 +4,6 @@ A new worker inherits the state of a parent that may have stopped following the 
 process therefore saves its changes to a log in a file without a name, which disappears with the last of them.
 """
 
-from __future__ import annotations
-
 import os
 import weakref
 from collections.abc import Callable, Iterable

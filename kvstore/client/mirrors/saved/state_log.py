@@ -4,8 +4,6 @@ Writers must hold a lock, and readers need none. A record counts as soon as its 
 writer that is killed before the sync. The header says how far the log is synced, which tells damage from a torn append.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import zlib

@@ -4,8 +4,6 @@
 data, so a rejection does not reveal whether a key exists.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64decode
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 No response has `Access-Control-Allow-Credentials`, so a page must send its token itself.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -9,8 +9,6 @@ A web page in a user's browser can reach a node on that user's machine or networ
   request's own origin or from a CORS origin.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 

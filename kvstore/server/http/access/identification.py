@@ -1,7 +1,5 @@
 """Identifies this node to a client that asks for that (see kvstore/api/headers/node_identity.py)."""
 
-from __future__ import annotations
-
 from kvstore.api.headers.node_identity import IDENTIFY, Identity
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.member.cluster_view import ClusterView

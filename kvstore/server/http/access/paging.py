@@ -1,7 +1,5 @@
 """Builds one page of a listing from only those key ranges that the caller's access token may see."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 from kvstore.server.auth.permissions import NameRange

@@ -5,8 +5,6 @@ single requests queue up behind it. While those are frequent, the node therefore
 time, keeps the steps small, and pauses after each. An otherwise idle node runs bulk work at full speed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -12,8 +12,6 @@ A queue that has stood for too long serves its newest request first, whose clien
 oldest (Maurer, "Fail at Scale", 2015). A connection has at most one entry, so the connection limit bounds the queues.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -1,7 +1,5 @@
 """Measures how far the event loop is behind schedule."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

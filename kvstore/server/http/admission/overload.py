@@ -20,8 +20,6 @@ A rejected request gets 503 `overloaded` before any work is done, and Retry-Afte
 kind of request. The response is normally sent at once; rejection_delay.py describes the exception.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping, Sized

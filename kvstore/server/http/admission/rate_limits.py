@@ -6,8 +6,6 @@ so a batch of any size can succeed. The access token's next requests are then re
 The requests that keep a key or a watch alive must pass even then, so they have limits of their own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable
 

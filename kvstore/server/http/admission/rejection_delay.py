@@ -7,8 +7,6 @@ open more connections. The node cannot see which kind of clients it has, so it t
 rate_limits.py uses a further instance for the 429 responses of each access token.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """A token bucket, kept as the time at which it is full again (GCRA). Callers pass in monotonic times in seconds."""
 
-from __future__ import annotations
-
 _ROUNDING_S = 1e-7
 
 

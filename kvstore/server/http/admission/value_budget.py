@@ -9,8 +9,6 @@ Requests for small values reserve nothing. If a stored value is not cached and m
 may skip the lookup of its size and reserve the maximum value size instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from time import monotonic

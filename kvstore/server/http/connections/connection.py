@@ -12,8 +12,6 @@ rules keep the requests separate and the responses in order:
 With `--disable-http-fast-path` there is no header cache, so aiohttp parses and handles every request.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Finds where requests end in the raw bytes of a connection. aiohttp's parser does not report this."""
 
-from __future__ import annotations
-
 import re
 from itertools import islice
 

@@ -7,8 +7,6 @@ only in values that change with every request, such as Content-Length or If-Matc
 Anything unusual is left to aiohttp: other routes, data that is not exactly one complete request, and unseen headers.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

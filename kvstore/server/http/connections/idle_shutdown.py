@@ -10,8 +10,6 @@ reused connection that closes. Their idle connections are therefore closed witho
 Python client's User-Agent header does get the 503, and discards the idle connection.
 """
 
-from __future__ import annotations
-
 import select
 
 import msgspec

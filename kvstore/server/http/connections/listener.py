@@ -1,7 +1,5 @@
 """Creates a ServerConnection for each accepted socket, and enforces the limit on open connections."""
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 from typing import Any, cast

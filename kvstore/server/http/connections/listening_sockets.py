@@ -6,8 +6,6 @@ that, because libuv accepts one connection in each iteration. So this module emp
 cheap, and the accepted sockets wait for their turn in admission/intake.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The TLS layer of the HTTP port, whose handshakes wait for their turn like requests (admission/intake.py)."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.cluster.link.handshake import misdirected_response

@@ -1,7 +1,5 @@
 """Limits the memory that unsent responses use when clients read slowly or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 
 UNREAD_BYTES_MAX = 128 * 1024 * 1024

@@ -1,7 +1,5 @@
 """Notices when the client of a long request, such as a lock wait or a watch, disconnects."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Serves the static files of the web console at /ui. They contain no data, so they need no access token."""
 
-from __future__ import annotations
-
 from functools import partial
 from importlib import resources
 from pathlib import PurePath

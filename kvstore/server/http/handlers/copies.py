@@ -1,7 +1,5 @@
 """Handles the routes for the marks, source records and promotion of `kvstore copy` (api/bodies/copy_state.py)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Handles /v1/policies, /v1/history and /v1/changes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

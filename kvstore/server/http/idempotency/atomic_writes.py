@@ -4,8 +4,6 @@ The outcome of such a request is stored under its idempotency key in the same at
 retry can always learn whether the write was applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvstore.api.idempotency import request_ids

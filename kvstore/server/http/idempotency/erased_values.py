@@ -3,8 +3,6 @@
 Idempotency records are named by a hash, so an erasure cannot find them. A replay checks the history instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Refuses a generated idempotency key while its record could be missing although an earlier attempt was applied."""
 
-from __future__ import annotations
-
 from kvstore.api.failures.retry_advice import RETRY_ONLY_IF_HARMLESS
 from kvstore.api.idempotency import generated_keys, request_ids
 from kvstore.server.http.idempotency.keys import key_in_header

@@ -1,7 +1,5 @@
 """Parses and validates the Idempotency-Key header of a request."""
 
-from __future__ import annotations
-
 import re
 import zlib
 

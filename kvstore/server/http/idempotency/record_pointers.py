@@ -7,8 +7,6 @@ pointer* under the key and the token's name. It holds the id of the record, whic
 A write with a generated key needs no pointer, because its retry with another secret is refused (secret_checksums.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from hashlib import blake2b
 from typing import Any

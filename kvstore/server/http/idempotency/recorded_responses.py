@@ -10,8 +10,6 @@ such a response never sends its key again, and a crash would leave the running b
 Each batch thus waits for one write less, which matters when the members are at different sites.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import zlib

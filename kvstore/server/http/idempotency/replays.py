@@ -8,8 +8,6 @@ function for this purpose, which parses the request and reads its idempotency re
 there is no record, the client gets the rejection.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from urllib.parse import parse_qs

@@ -3,8 +3,6 @@
 The writes are not applied again. Instead, the current records of their keys are copied to enough replicas.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ waits until that time has passed, because the primary would otherwise move its b
 safe, and only makes the request log forget the id sooner.
 """
 
-from __future__ import annotations
-
 from time import monotonic
 from zlib import crc32
 

@@ -1,7 +1,5 @@
 """Reads request bodies, within limits on their size, their total memory and the time that they take to arrive."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import math

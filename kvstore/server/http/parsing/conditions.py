@@ -7,8 +7,6 @@ ETags, is evaluated against the key's current version, and the write is then mad
 No condition is evaluated by date, because a version does not tell when its value was written.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

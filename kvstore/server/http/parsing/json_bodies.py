@@ -3,8 +3,6 @@
 A body that two JSON parsers could read differently is rejected. No input, however malformed, causes a 500 response.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from typing import Any

@@ -4,8 +4,6 @@ A parser needs up to 60 bytes of memory for each byte of a body such as `[[],[],
 large only because of its long strings, so the rest of it can be held to a much smaller size.
 """
 
-from __future__ import annotations
-
 import re
 
 from kvstore.api.limits import BATCH_BYTES_MAX, OPERATIONS_MAX

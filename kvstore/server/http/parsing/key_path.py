@@ -4,8 +4,6 @@ Decoding is strict. A lenient decoder leaves `%zz` and `%ff` unchanged, so `%ff`
 the stored key could differ from the key that the client meant.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from urllib.parse import unquote_to_bytes

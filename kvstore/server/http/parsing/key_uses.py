@@ -3,8 +3,6 @@
 These functions run only in a cluster that has a policy with a consistency setting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Finds the keys that a listing or a count can return to its caller."""
 
-from __future__ import annotations
-
 from kvstore.server.auth.permissions import Permission, PermissionSet
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.storage.ranges import END_OF_KEYS, KeyRange

@@ -3,8 +3,6 @@
 A lock token is a secret. An error message therefore never quotes a token, or any part of a body except field names.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from functools import lru_cache

@@ -3,8 +3,6 @@
 Neither the response nor the log quotes those bytes, because they may belong to another protocol or to an attack.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from typing import NamedTuple

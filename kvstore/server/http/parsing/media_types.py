@@ -1,7 +1,5 @@
 """Checks the Accept, Content-Type and Content-Encoding headers of a request."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from aiohttp import hdrs

@@ -5,8 +5,6 @@ A parameter that is unknown, repeated or meaningless for the route is rejected, 
 its results. A query is form-encoded, so `+` means a space there, unlike in a path.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress

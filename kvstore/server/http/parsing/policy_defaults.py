@@ -3,8 +3,6 @@
 A value in the query comes first, then the policies' defaults, and then the node's default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import lru_cache
 from typing import NamedTuple

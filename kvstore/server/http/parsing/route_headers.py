@@ -7,8 +7,6 @@ refused too. The headers that browsers and proxies add by themselves are not aff
 A new route accepts none of these headers until it is listed here. The OpenAPI document takes its lists from this table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from aiohttp import hdrs

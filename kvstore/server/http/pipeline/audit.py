@@ -3,8 +3,6 @@
 The lines never contain a value or the secret of a token.
 """
 
-from __future__ import annotations
-
 from urllib.parse import unquote
 
 from aiohttp import hdrs

@@ -4,8 +4,6 @@ An idempotency record would need a quorum, so the outcomes are kept only in this
 is not there is applied only if the node is certain that no earlier attempt was stored.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from time import monotonic

@@ -1,7 +1,5 @@
 """RequestContext, which holds the state of one HTTP request."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterable

@@ -6,8 +6,6 @@ common response headers and updates the metrics. Features that need to see finis
 attach to `Dispatcher.finish_hooks` while they are in use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable

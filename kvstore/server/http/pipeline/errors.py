@@ -1,7 +1,5 @@
 """Turns an exception that a request raised into an HTTP error response."""
 
-from __future__ import annotations
-
 import structlog
 from aiohttp import web
 

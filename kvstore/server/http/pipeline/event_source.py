@@ -4,8 +4,6 @@ An EventSource reconnects after a stream has ended, but gives up for good after 
 section 9.2.3). It therefore gets an empty stream where every other client gets 429 or 503.
 """
 
-from __future__ import annotations
-
 from aiohttp.web import BaseRequest
 
 from kvstore.api.paths import EVENT_STREAM, OBSERVE, WATCH

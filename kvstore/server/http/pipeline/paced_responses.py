@@ -4,8 +4,6 @@ Clients that retry as soon as they are rejected then send evenly, and not in wav
 send at a fixed rate cannot be slowed down, so the queue is short, and they need few more connections for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Only the policies of keys that the caller may use in the request count. Their pr
 because its own keys begin with them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cached_property
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The cache and the delay keep a token that floods the node beyond its rate limit from slowing down the other tokens.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Holds what the node knows about the earlier attempts of one request. ../idempotency/ stores and finds responses."""
 
-from __future__ import annotations
-
 from kvstore.api.idempotency import request_ids
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.request_types import AnyRequest

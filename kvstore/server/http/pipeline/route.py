@@ -1,7 +1,5 @@
 """Route, which says how to handle a request. The routes themselves are defined in ../routes.py."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 

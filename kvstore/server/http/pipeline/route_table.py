@@ -1,7 +1,5 @@
 """Looks up the route for the method and path of a request. The routes themselves are defined in ../routes.py."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 

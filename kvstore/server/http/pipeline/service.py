@@ -1,7 +1,5 @@
 """The components of a node that all request handlers share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ A request sends the key versions that its client has seen. The response returns 
 the request has read or written. kvstore/api/headers/sessions.py defines the format.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Converts the result of a failed cluster operation to an HTTP error that says whether the data may have changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, assert_never

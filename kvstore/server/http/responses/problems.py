@@ -3,8 +3,6 @@
 The `outcome` field of a problem document tells the client whether its write may have been applied.
 """
 
-from __future__ import annotations
-
 import math
 from importlib import resources
 from typing import Any

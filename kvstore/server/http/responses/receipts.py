@@ -7,8 +7,6 @@ The value is an RFC 9651 dictionary:
 Node names contain only a-z, 0-9, '.' and '-', so nothing in the header needs escaping.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from math import ceil
 

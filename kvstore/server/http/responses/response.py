@@ -9,8 +9,6 @@ of the request. Three rules make the direct write safe:
 - Nothing is sent until the whole response is ready.
 """
 
-from __future__ import annotations
-
 import email.utils
 from functools import lru_cache
 from http import HTTPStatus

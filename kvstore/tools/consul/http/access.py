@@ -5,8 +5,6 @@ IP address, `localhost` or an allowed host, which defeats DNS rebinding. An Orig
 allowed host.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 

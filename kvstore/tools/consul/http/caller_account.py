@@ -1,7 +1,5 @@
 """Asks Linux which account owns the other end of a loopback TCP connection. See sock_diag(7) for the messages."""
 
-from __future__ import annotations
-
 import socket
 import struct
 import sys

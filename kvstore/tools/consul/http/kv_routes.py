@@ -1,7 +1,5 @@
 """The routes /v1/kv/KEY and /v1/txn."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

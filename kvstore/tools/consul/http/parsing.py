@@ -1,7 +1,5 @@
 """Parses the paths, parameters and bodies of requests as Consul does."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import posixpath

@@ -4,8 +4,6 @@ kvstore has no index that grows with every change to a prefix. A blocking query 
 result differs from the caller's index, and not until it is higher.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator

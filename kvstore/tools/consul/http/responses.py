@@ -1,7 +1,5 @@
 """Formats results and errors as Consul's responses."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

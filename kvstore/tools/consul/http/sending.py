@@ -1,7 +1,5 @@
 """Sends large responses, and bounds the memory that callers can occupy by not reading them."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from aiohttp import web

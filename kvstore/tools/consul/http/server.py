@@ -1,7 +1,5 @@
 """Assembles a gateway, and routes each request to its handler."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

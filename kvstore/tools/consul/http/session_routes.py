@@ -1,7 +1,5 @@
 """The routes below /v1/session/."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

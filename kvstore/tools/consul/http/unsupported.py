@@ -1,7 +1,5 @@
 """Rejects the parts of Consul's API that the gateway does not have, with a message that names the reason."""
 
-from __future__ import annotations
-
 from aiohttp import web
 
 from kvstore.tools.consul.errors import GatewayError

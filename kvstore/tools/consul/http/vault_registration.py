@@ -4,8 +4,6 @@ Vault registers itself whenever it stores its data in Consul, and logs a warning
 other registration still gets status 501, as does every lookup, so no program can mistake this for service discovery.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import re

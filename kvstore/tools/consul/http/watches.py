@@ -1,7 +1,5 @@
 """Shares one kvstore watch between all blocking queries on the same key or prefix."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@ A Consul key is the kvstore key with the same name and the same value, so both A
 stored in parameters of the content type. ModifyIndex is not stored, because it is the key's version.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 A single write is treated as a transaction with one operation, so both follow the same rules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 

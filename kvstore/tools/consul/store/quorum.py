@@ -1,7 +1,5 @@
 """Tracks whether the gateway can reach a majority, so that `stale` reads do not wait for one during an outage."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

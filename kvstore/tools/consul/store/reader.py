@@ -3,8 +3,6 @@
 A strong read never shows a holder whose session has ended. It first releases such a key, and then reads it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager

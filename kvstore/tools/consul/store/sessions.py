@@ -4,8 +4,6 @@ A session is one key with a TTL. A held key only names its session, so one expir
 same moment. A second key outlives the session by its lock-delay, and so tells how much of the delay is left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 

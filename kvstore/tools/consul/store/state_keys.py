@@ -1,7 +1,5 @@
 """The names of the keys in which gateways store their shared state."""
 
-from __future__ import annotations
-
 import hashlib
 import uuid
 

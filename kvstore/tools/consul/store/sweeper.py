@@ -3,8 +3,6 @@
 Every gateway runs a sweeper. Sweepers need no coordination, because each release is a conditional write.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

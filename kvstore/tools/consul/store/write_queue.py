@@ -4,8 +4,6 @@ The queue only improves throughput. Correctness comes from the conditions of eac
 gateways.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager

@@ -5,8 +5,6 @@ has changed. If a condition fails, the writer starts again. Any other error reac
 unknown outcome is neither repeated nor reported as a failed condition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

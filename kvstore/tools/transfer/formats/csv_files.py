@@ -1,7 +1,5 @@
 """Reads CSV files as spreadsheets and databases save them, and converts the rows of any table to records."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterator

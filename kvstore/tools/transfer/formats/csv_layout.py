@@ -1,7 +1,5 @@
 """Determines the delimiter and the columns of a CSV file from its header row and the command's options."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterable, Iterator

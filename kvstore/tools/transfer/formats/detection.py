@@ -1,7 +1,5 @@
 """Determines the format of a file from its first characters and its name, and starts the reader for that format."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Iterable

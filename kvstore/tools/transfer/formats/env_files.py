@@ -3,8 +3,6 @@
 Such a value causes a warning if it is stored as written, and is invalid if the import would have to change it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

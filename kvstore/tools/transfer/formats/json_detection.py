@@ -1,7 +1,5 @@
 """Tells the JSON formats apart by the fields of the objects in the first chunk of a file."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from kvstore.tools.transfer.formats.json_files import ETCD_DUMP_FIELDS, LISTING_FIELDS

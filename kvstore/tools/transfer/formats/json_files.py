@@ -3,8 +3,6 @@
 A file may have several such documents in a row, so that the outputs of several commands can be concatenated.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from itertools import chain

@@ -4,8 +4,6 @@ The scanner itself handles only the brackets and commas around the records. The 
 A large array or object stays text, because parsing it takes up to 30 bytes of memory for each character.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

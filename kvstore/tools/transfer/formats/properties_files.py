@@ -1,7 +1,5 @@
 """Reads `.properties` files by the rules of `java.util.Properties.load()`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

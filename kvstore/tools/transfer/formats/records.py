@@ -1,7 +1,5 @@
 """The records that the readers of all formats produce, and the named fields that JSON and CSV records share."""
 
-from __future__ import annotations
-
 import binascii
 import re
 from collections import Counter

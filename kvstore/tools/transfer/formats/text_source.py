@@ -1,7 +1,5 @@
 """Decodes a file or a pipe piece by piece, whatever its encoding and line endings are, and decompresses gzip."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import json

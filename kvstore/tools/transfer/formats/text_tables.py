@@ -3,8 +3,6 @@
 Such a table differs from CSV in that its cells are padded with spaces, and quotes have no special meaning.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import chain, pairwise

@@ -6,8 +6,6 @@ acknowledged transfer and no rejected one, and the balances must be exactly the 
 That check works even if many transfers have an unknown outcome.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice, pairwise

@@ -3,8 +3,6 @@
 Unlike the reads of a mirror, two bounded reads may go back in time, so each read is judged alone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ counts. The copies must be equal, and some client must have written their value.
 acknowledged write may be newer than the one that the replicas hold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Final

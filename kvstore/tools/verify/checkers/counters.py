@@ -8,8 +8,6 @@ If no increment is negative, two more rules apply. A later read never returns le
 increments that return a sum, one sum includes the other increment.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, pairwise

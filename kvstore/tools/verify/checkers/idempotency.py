@@ -4,8 +4,6 @@ It does not test that the request is applied only once. The set checker does tha
 also recorded as a single operation, so a second application shows up as a duplicate.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.tools.verify.describe import describe_completion

@@ -10,8 +10,6 @@ TTL is counted from when the client *sent* its last successful acquire or renewa
 - Fenced writes to one key under one lock are applied in the order of their fencing tokens.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

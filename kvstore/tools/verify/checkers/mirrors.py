@@ -3,8 +3,6 @@
 The reads of one process come from one mirror. staleness.py has the rule of the bound.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

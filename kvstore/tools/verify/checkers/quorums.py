@@ -16,8 +16,6 @@ version (docs/design/protocol.md, "Weak writes and atomic operations"). It still
 weak writes, and its response has only one of the two versions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ It checks reads of any consistency level whose invocation has the field `claims`
 and writes must record theirs. An absent key counts as older than every version, unless the key may have been deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

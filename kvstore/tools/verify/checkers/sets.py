@@ -10,8 +10,6 @@ so only the last read, which comes after the faults, must return it.
 - never read: No read was invoked after the add completed. This is reported as a note.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 

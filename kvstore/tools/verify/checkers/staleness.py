@@ -5,8 +5,6 @@ Keys must be absent at the start, and never get the same value twice. An absent 
 may have taken effect late enough explains it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The vote checker, which tests that each vote has one winner, that a client proposed it, and that it never changes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 

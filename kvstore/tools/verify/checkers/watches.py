@@ -4,8 +4,6 @@ A watch may skip intermediate states and may deliver an event twice. A read with
 watcher has had enough time to catch up: the watcher's last event must match the result of that read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Final

@@ -4,8 +4,6 @@ The counter and set checkers test that each is applied exactly once. This module
 missing, and tests the order of appends.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Final

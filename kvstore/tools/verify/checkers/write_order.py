@@ -5,8 +5,6 @@ The rule holds only if the nodes' clocks agree, so it is checked only for keys t
 simply have missed it, so the earlier write must also have the higher version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -16,8 +16,6 @@ The result is minimal in the sense that no further operation can be removed in t
 possible counterexample.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

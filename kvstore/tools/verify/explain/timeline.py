@@ -4,8 +4,6 @@ This module prepares the data, and timeline.html has the styles and the script t
 that loads no other resources.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Sequence
 from html import escape

@@ -1,7 +1,5 @@
 """A local cluster prepared for fault injection, with proxied peer links, adjustable clocks and erasable disks."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import shutil

@@ -4,8 +4,6 @@ A fault is planned, begun, observed while it is active, and ended. Each fault co
 effect, because a run whose faults did nothing proves nothing.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from abc import ABC, abstractmethod

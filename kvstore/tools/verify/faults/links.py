@@ -13,8 +13,6 @@ The proxies do what a real network can do to a TCP connection, and two things th
   would count as a new request, and the protocol relies on the link delivering them at most once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -4,8 +4,6 @@ Only extra nodes join and leave, so the nodes that other faults target always re
 make an admin request fail, so each request is retried until the membership is as intended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

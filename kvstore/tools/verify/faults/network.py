@@ -1,7 +1,5 @@
 """Network faults between nodes: partitions, delays, packet loss, duplication and reordering (see links.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from kvstore.tools.verify.faults.fault import Fault

@@ -1,7 +1,5 @@
 """Faults that affect individual nodes: killed, paused and restarted processes, failing disks and wrong clocks."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -12,8 +12,6 @@ runs at least once, even after the time is up. Membership changes delay other fa
 other lanes get 50 % more time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """A small private file system for one node, which the disk-full fault can fill without root privileges."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

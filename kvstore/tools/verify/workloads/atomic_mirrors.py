@@ -1,7 +1,5 @@
 """The atomic-mirror workload, which audits the bank of the snapshot workload in each state that a mirror shows."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Coroutine, Iterable

@@ -5,8 +5,6 @@
   request ids, the idempotency keys that the client generates from a node's clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The bank workload, which tests transactions with transfers between accounts and audits that read all accounts."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any

@@ -3,8 +3,6 @@
 The keys are read often, so that the nodes answer from their memory. Some are absent, deleted or expired.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import cache, partial
 from typing import Any

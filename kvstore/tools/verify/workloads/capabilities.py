@@ -3,8 +3,6 @@
 An unsupported workload must be skipped, because a history in which every request is rejected proves nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from kvstore.backends.store import Store

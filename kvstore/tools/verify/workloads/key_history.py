@@ -1,7 +1,5 @@
 """The history workload, which tests the entries that the store keeps of each change, and the plans for rollbacks."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

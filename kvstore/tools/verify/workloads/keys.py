@@ -8,8 +8,6 @@
   present in the end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import partial

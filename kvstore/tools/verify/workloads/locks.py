@@ -5,8 +5,6 @@
   winner.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

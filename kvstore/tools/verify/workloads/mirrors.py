@@ -4,8 +4,6 @@ Recording every possible read would flood the history, so a mirror is read when 
 when a key has changed in it, and as soon as its bound has passed since a write was acknowledged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

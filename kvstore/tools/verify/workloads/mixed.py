@@ -9,8 +9,6 @@ one. Busy keys rarely test that rule, so the workload then takes a series of qui
 4. A strong read shows which write has won, once any partition has ended.
 """
 
-from __future__ import annotations
-
 import heapq
 import time
 

@@ -5,8 +5,6 @@ milliseconds. Every request has a random level and a random `r` or `w`, except t
 smallest `r` that must show the change. Some steps repeat their write with `w=all`, as a replay or as a prefix delete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence

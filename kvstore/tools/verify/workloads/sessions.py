@@ -3,8 +3,6 @@
 Each weak read or write goes to a random node, and carries the KV-Session header from the client's previous response.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The snapshot workload, which tests that a snapshot listing shows one moment while keys appear, move and disappear."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

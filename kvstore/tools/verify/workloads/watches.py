@@ -5,8 +5,6 @@ state of each key. The library would hide events that arrive out of order, so th
 stream. Each raw connection is recorded as a separate watcher.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Coroutine, Iterable

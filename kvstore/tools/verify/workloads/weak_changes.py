@@ -1,7 +1,5 @@
 """The workload of weak increments and appends, which a node stores in its outbox and later applies exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import suppress

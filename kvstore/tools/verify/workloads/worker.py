@@ -12,8 +12,6 @@ error that the client raises determines the recorded outcome:
     any other error                         unknown; the operation stays open and the worker gets a new process id
 """
 
-from __future__ import annotations
-
 import copy
 import random
 import time

@@ -1,7 +1,5 @@
 """Runs a long comparison of the gateway with a real Consul, and prints how often each outcome occurred."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

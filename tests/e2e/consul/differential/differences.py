@@ -4,8 +4,6 @@ Each function recognises one difference, removes only that difference from the r
 Whatever is left must be equal. JSON is compared after parsing, because a development agent indents it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

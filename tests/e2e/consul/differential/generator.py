@@ -1,7 +1,5 @@
 """Chooses random requests. A seed always gives the same requests, apart from indexes and session ids."""
 
-from __future__ import annotations
-
 import time
 from base64 import b64decode, b64encode, encodebytes
 from random import Random

@@ -1,7 +1,5 @@
 """Requests that at least one of the servers rejects. None of them changes a key on either server."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.e2e.consul.differential.steps import Step

@@ -4,8 +4,6 @@ The indexes of one key must correspond one to one and in the same order. CreateI
 It follows that each of them changes exactly when Consul's does, and that they are equal exactly when Consul's are.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from dataclasses import dataclass, field

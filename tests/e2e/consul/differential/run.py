@@ -1,7 +1,5 @@
 """Runs random steps against Consul and two gateways, compares the responses, and counts the outcomes."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence

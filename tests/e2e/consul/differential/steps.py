@@ -1,7 +1,5 @@
 """Describes a request for both servers, and sends it."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Compares the gateway with a real Consul for a few hundred random steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

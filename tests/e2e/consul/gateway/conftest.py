@@ -1,7 +1,5 @@
 """Fixtures for the tests of the Consul gateway."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests what the comparison with a real Consul cannot show: time, concurrency, and the use of kvstore's own API."""
 
-from __future__ import annotations
-
 import base64
 import itertools
 import socket

@@ -1,7 +1,5 @@
 """Tests the gateway while gateways are killed, nodes are down, responses are lost and permissions are missing."""
 
-from __future__ import annotations
-
 import http.client
 import threading
 from contextlib import suppress

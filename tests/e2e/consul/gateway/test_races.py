@@ -1,7 +1,5 @@
 """Tests races that real processes hit only by chance. Each test puts the competing write exactly into the gap."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests the requests and the settings that the gateway rejects."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import socket

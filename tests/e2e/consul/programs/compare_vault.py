@@ -3,8 +3,6 @@
 Each store has three servers that write to disk, without TLS or tokens. Vault has its default settings.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import statistics

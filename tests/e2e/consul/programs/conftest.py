@@ -1,7 +1,5 @@
 """Fixtures for the tests that run third-party programs on the Consul gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Drives Consul's own command line against the gateways."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A three-node cluster with TLS and tokens, two gateways in front of it, and helpers that run programs against them."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

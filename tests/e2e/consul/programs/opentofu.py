@@ -1,7 +1,5 @@
 """Drives OpenTofu with a project that needs no provider and keeps its state behind a gateway."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Provides a directory and a PATH with which Patroni can run PostgreSQL, even if the tests run as root."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shlex

@@ -3,8 +3,6 @@
 The commands that install Patroni are left out, because `make compat` has installed the programs.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Runs Patroni with PostgreSQL, one server on each gateway, while nodes are killed. Run it with `make compat`."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import secrets

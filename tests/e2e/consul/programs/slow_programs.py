@@ -1,7 +1,5 @@
 """Runs Consul's command line, OpenTofu and Traefik while each node is killed in turn. Run it with `make compat`."""
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Runs two Vault servers in HA mode, one on each gateway, while nodes are killed. Run it with `make compat`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.e2e.consul.programs.deployment import Deployment

@@ -3,8 +3,6 @@
 The tests share one kill, because a restart would take longer than a test. slow_programs.py kills each node in turn.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.e2e.consul.programs.consul_cli import ConsulCli

@@ -1,7 +1,5 @@
 """Drives Traefik, which reads its routes from a gateway."""
 
-from __future__ import annotations
-
 import base64
 import http.client
 from collections.abc import Iterator

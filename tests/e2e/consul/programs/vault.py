@@ -1,7 +1,5 @@
 """Drives Vault servers that keep their data and their leader lock in Consul or in a gateway."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 Run this file with `make kubernetes-test`, which CONTRIBUTING.md describes. `make test` does not collect it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import signal

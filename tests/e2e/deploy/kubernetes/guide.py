@@ -1,7 +1,5 @@
 """The code blocks of docs/guides/kubernetes.md."""
 
-from __future__ import annotations
-
 import re
 
 from tests.support.repository import ROOT

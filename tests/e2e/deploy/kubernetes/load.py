@@ -1,7 +1,5 @@
 """Runs application.py in a pod, and checks the outcome of its writes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """A temporary namespace on the Kubernetes cluster that the user has named."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Checks the parts of the Kubernetes guide and of `make kubernetes-test` that need no cluster."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

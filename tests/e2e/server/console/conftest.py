@@ -1,7 +1,5 @@
 """A cluster with access tokens and one member down, whose console a browser reaches through a relay."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

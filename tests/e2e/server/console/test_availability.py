@@ -1,7 +1,5 @@
 """The console shows the node's judgement of whether all keys are served."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

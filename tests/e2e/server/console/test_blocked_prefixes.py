@@ -1,7 +1,5 @@
 """The console reports a prefix that needs a missing replica, and still lists the folder that contains it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests of what the console says while nodes join and leave."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator

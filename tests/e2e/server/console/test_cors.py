@@ -1,7 +1,5 @@
 """In a real browser, pages from `--cors-origins` can use the whole API, and pages from other origins nothing."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import threading

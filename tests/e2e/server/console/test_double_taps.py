@@ -1,7 +1,5 @@
 """The second half of a double tap never answers the question that the first half has opened."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The console says truthfully what has become of a write, and loses neither a failure nor the user's text."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

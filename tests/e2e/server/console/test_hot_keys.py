@@ -1,7 +1,5 @@
 """The requests page lists the busiest keys that the token may read."""
 
-from __future__ import annotations
-
 import pytest
 from playwright.sync_api import Page, expect
 

@@ -1,7 +1,5 @@
 """The console's page for trying the consistency levels."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from itertools import count

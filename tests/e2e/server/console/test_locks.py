@@ -1,7 +1,5 @@
 """Tests of breaking a lock in the console."""
 
-from __future__ import annotations
-
 import re
 from secrets import token_hex
 from urllib.parse import quote

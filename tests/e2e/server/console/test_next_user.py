@@ -1,7 +1,5 @@
 """The next user of a browser tab sees nothing of the previous one."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The overview shows the problems that `kvstore status` lists for the same token."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta

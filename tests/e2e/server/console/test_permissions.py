@@ -1,7 +1,5 @@
 """The console offers each kind of token only what the node allows it."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

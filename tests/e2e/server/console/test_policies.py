@@ -1,7 +1,5 @@
 """Tests of the console's Policies page. A change waits for an absent member, so each test starts with n3 up."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 from urllib.parse import urlencode

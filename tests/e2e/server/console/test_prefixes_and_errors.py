@@ -1,7 +1,5 @@
 """The console shows why the node refuses a prefix, a permission or a write."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The cards of problems after a restart, without a quorum and during an upgrade. n3 is down in these tests."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The console asks before a change that harms at once, and before no other."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The page of requests shows denied requests and reads of locks, and says when a restart has removed figures."""
 
-from __future__ import annotations
-
 import re
 from contextlib import closing
 

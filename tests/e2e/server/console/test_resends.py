@@ -1,7 +1,5 @@
 """A browser silently resends a request if a reused connection fails. The guides and the console apply it once."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from secrets import token_hex

@@ -1,7 +1,5 @@
 """The tables of tokens, policies and locks are sorted by the values of a column."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

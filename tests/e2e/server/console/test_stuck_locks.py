@@ -1,7 +1,5 @@
 """Tests of which holders the console and the command line name as stuck."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests of the console's Tokens page."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that Redocly's linter accepts a node's /openapi.json, and that a TypeScript client generated from it works."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -3,8 +3,6 @@
 Ballot clocks follow the wall clocks, so the nodes disagree about when a value expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

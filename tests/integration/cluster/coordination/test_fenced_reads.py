@@ -1,7 +1,5 @@
 """Tests reads with a fencing token. After such a read succeeds, no earlier holder of the lock can write the key."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Tests writes with a fencing token: which writes are rejected, and how the tokens persist and replicate."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The writes of one event loop iteration share a message to their primary, and each behaves as if it were alone."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

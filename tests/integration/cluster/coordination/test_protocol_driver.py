@@ -1,7 +1,5 @@
 """Tests that ProtocolDriver and DeadlineTimer keep deadlines, and isolate callbacks that raise exceptions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator
 from typing import Any

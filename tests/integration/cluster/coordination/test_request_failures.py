@@ -4,8 +4,6 @@ The paths have separate code, but must handle these failures alike. A test that 
 test file of that path.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import cast

@@ -1,7 +1,5 @@
 """The single strong writes of one event loop iteration share a batch, and each behaves as if it were alone."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import patch

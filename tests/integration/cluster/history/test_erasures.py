@@ -1,7 +1,5 @@
 """Tests in virtual time that the erasure of a prefix applies to versions that are ahead of the clock."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.history.service import ReturnedValue

@@ -1,7 +1,5 @@
 """Tests that a write reads its key's history from the coordinator's replica, and loses no entry if that is stale."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.cluster.model.history import history_key

@@ -1,7 +1,5 @@
 """Tests in virtual time that the entries and values of a history are removed, and that an abort leaves none."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests a retry whose first attempt ran before its key had history."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -3,8 +3,6 @@
 tests/e2e/cluster/test_cloned_data_directories.py tests the same with real processes.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

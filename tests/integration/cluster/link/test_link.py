@@ -1,7 +1,5 @@
 """Tests the peer link over real sockets: authentication, frame limits, failing callbacks and discovery."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import gc

@@ -4,8 +4,6 @@ Each client computes the end of its lease conservatively, from the time when it 
 other client may be granted the lock before that time, unless the lock was released.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from random import Random

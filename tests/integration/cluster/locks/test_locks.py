@@ -1,7 +1,5 @@
 """Tests locks on the in-process cluster, with lock managers and proxies that die or pause and with late messages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 

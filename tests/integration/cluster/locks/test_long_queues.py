@@ -1,7 +1,5 @@
 """Counts the bytecodes that each waiter of a lock costs in a short queue and in a long one."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 

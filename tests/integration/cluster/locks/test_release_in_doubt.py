@@ -1,7 +1,5 @@
 """Tests the outcome of a lock release that one manager may have applied, and that the next manager rejects."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.locks.outcomes import LockGranted
 from kvstore.cluster.model.requests import Unknown
 from kvstore.cluster.protocol.messages.locks import LockStep

@@ -1,7 +1,5 @@
 """Tests nodes whose wall clock is wrong, and records that were written with a wrong clock."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests nodes whose disk fills up while they run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager

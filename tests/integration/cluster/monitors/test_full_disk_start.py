@@ -1,7 +1,5 @@
 """Tests a node that starts with no disk space for a single commit. The node cannot vote, but it serves reads."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Helpers that fill a cluster, make a node lose its state, and compare the replicas afterwards."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.messages.replication import (

@@ -1,7 +1,5 @@
 """Tests how a node finds corrupt records, quarantines them and repairs them from the other replicas."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

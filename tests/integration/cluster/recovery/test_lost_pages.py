@@ -1,7 +1,5 @@
 """Tests that a row which went back while its node was stopped decides nothing, even before the scrub finds it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

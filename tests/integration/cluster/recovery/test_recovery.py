@@ -1,7 +1,5 @@
 """Tests how a node that has lost its data directory, or part of it, recovers from the other replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from copy import deepcopy
 

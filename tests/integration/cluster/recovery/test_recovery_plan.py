@@ -1,7 +1,5 @@
 """Tests how a recovering node compares its peers' inventories with its own."""
 
-from __future__ import annotations
-
 from kvstore.cluster.recovery.plan import RecordIdentity, plan_recovery
 from kvstore.storage.ballot import NONE
 

@@ -1,7 +1,5 @@
 """Tests the startup check. A starting node serves nothing until its peers confirm that it has lost no state."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that recoveries and restarts wait for the clock instead of moving the ballots ahead, and only briefly."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

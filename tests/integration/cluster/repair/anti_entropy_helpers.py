@@ -1,7 +1,5 @@
 """Helpers that make replicas differ and check that they converge."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Tests that anti-entropy repairs replicas that differ, and exchanges little data between replicas that are equal."""
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable

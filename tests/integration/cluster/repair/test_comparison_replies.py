@@ -1,7 +1,5 @@
 """Tests how a replica handles its peers' hash tree comparisons."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

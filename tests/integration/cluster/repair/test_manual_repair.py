@@ -1,7 +1,5 @@
 """Tests the repair of one partition on request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests tombstone GC: what is purged, what blocks the GC watermark, and that purged keys never return."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from random import Random

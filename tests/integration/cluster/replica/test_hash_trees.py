@@ -1,7 +1,5 @@
 """Tests that the hash trees follow every write, match their copy on disk, and can be rebuilt from the rows."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the pace at which a replica deletes a partition that has moved away. Time is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

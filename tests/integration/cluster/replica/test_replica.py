@@ -1,7 +1,5 @@
 """Tests a single replica: reply order, durability, restoring records, the record cache and purging."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections import Counter

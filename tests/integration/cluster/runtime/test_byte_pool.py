@@ -1,7 +1,5 @@
 """Tests the semaphore that counts bytes, and the peer messages that request the sizes of values."""
 
-from __future__ import annotations
-
 import asyncio
 
 from msgspec import msgpack

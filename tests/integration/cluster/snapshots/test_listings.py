@@ -1,7 +1,5 @@
 """Tests in virtual time what snapshot listings cost other requests, and how they treat expiry, purges and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 from itertools import count

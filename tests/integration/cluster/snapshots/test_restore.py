@@ -1,7 +1,5 @@
 """Tests that a restore acknowledges a part only if a majority has stored it, and that fencing tokens rise."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests how long a snapshot delays write acknowledgements and tombstone purges."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Tests that transactions which wait for the same keys share a run, and keep their own outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 
 from msgspec.structs import replace

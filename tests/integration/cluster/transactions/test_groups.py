@@ -1,7 +1,5 @@
 """Tests that concurrent transactions on distinct keys share a transaction record, and do not harm each other."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Tests that a transaction responds after two rounds of disk writes, and is readable before its unlock."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

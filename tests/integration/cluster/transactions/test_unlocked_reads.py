@@ -1,7 +1,5 @@
 """Tests the keys that a transaction only compares or reads, which it does not lock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

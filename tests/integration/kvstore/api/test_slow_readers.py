@@ -1,7 +1,5 @@
 """Tests which clients count as having stopped reading."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """Tests that a client sends a token or a password over a network in plain text only if the user asks for that."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

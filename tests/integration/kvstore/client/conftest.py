@@ -1,7 +1,5 @@
 """Fixtures for tests of the client. Leases are tested in virtual time, and all other tests use real time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

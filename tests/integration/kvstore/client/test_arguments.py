@@ -3,8 +3,6 @@
 The tests use a file. The same code checks the arguments for every backend.
 """
 
-from __future__ import annotations
-
 import array
 import datetime
 from collections.abc import Callable, Iterator

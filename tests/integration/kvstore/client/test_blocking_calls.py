@@ -1,7 +1,5 @@
 """Tests the synchronous calls that run on the caller's thread: retries, name lookups and interruptions."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import gc

@@ -1,7 +1,5 @@
 """Tests in virtual time when a lock counts as held, when its lease is renewed, and what happens if it is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """A relative path keeps its meaning after the program has changed its working directory."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os

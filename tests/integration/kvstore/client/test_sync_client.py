@@ -1,7 +1,5 @@
 """Tests the synchronous client: threads, closing, Ctrl-C, forks, pickling, and parity with the asynchronous client."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -1,7 +1,5 @@
 """The settings of the Django cache backend, and what its session engine does when the store is unavailable."""
 
-from __future__ import annotations
-
 import importlib
 import math
 import socket

@@ -1,7 +1,5 @@
 """Tests the background count of a node's rows, in virtual time."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from kvstore.server.stats import stored_data

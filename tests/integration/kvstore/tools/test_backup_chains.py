@@ -1,7 +1,5 @@
 """Backup files and incremental backups are correct wherever the boundaries of their pages and frames fall."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import AsyncIterator

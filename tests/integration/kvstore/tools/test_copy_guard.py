@@ -1,7 +1,5 @@
 """A copy checks its source after each page of a listing."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 from pathlib import Path

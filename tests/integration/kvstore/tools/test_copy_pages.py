@@ -1,7 +1,5 @@
 """A copy and an export continue past listing pages that are short or empty."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An unexpected error for one key does not keep a copy from writing the other keys of its batch."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Builds command lines, and compares the exit code and the output of a command with the model."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

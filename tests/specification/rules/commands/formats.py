@@ -1,7 +1,5 @@
 """Writes records in each input format of `kvstore import`."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """The rules for `kvstore policy`, `kvstore history` and the rollback of a key."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

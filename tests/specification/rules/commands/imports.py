@@ -1,7 +1,5 @@
 """The rules for importing files and directories that `kvstore export` did not write."""
 
-from __future__ import annotations
-
 import gzip
 import re
 

@@ -1,7 +1,5 @@
 """The rules for the commands on single keys, and for `kvstore txn`."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The rules for `kvstore lock`, `kvstore elect`, `kvstore vote` and `kvstore token whoami`."""
 
-from __future__ import annotations
-
 import json
 
 from tests.specification.comparison import require

@@ -1,7 +1,5 @@
 """The rule for command lines that must be refused. The audit then shows that they have changed nothing."""
 
-from __future__ import annotations
-
 from tests.specification.machine import step
 from tests.specification.rules.commands.base import CommandClient
 

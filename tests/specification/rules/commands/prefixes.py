@@ -1,7 +1,5 @@
 """The rules for the commands that list, count, measure, delete or watch the keys with a prefix."""
 
-from __future__ import annotations
-
 import json
 
 from tests.specification.comparison import require

@@ -1,7 +1,5 @@
 """The rules for requests that a node rejects before it looks at a key: invalid, unauthenticated or too frequent."""
 
-from __future__ import annotations
-
 import math
 from base64 import b64encode
 

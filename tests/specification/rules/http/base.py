@@ -1,7 +1,5 @@
 """Sends HTTP requests as the step's caller, and checks what all responses have in common."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Mapping

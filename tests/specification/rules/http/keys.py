@@ -1,7 +1,5 @@
 """The rules for the routes of single keys, batches and transactions."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from email.utils import formatdate
 from typing import Any

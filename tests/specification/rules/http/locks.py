@@ -1,7 +1,5 @@
 """The rules for the routes of locks, elections and votes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.specification.comparison import require

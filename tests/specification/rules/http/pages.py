@@ -1,7 +1,5 @@
 """The rules for the routes that return pages: listings, counts, prefix deletes and history."""
 
-from __future__ import annotations
-
 from kvstore.api import limits
 from tests.specification.comparison import require
 from tests.specification.machine import step

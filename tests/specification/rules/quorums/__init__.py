@@ -4,8 +4,6 @@ Random steps would need many examples to reach each combination. An example here
 through its share of the calls, so any QUORUM_EXAMPLES examples in a row cover all of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace

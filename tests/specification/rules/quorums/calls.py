@@ -1,7 +1,5 @@
 """The calls that take `r` or `w`. An operation is listed again for each feature that gives it another code path."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 

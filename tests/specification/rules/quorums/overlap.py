@@ -1,7 +1,5 @@
 """Reads each write back at once through another node, while the members are too distant to have passed it on."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from tests.specification.comparison import require

@@ -1,7 +1,5 @@
 """Repeats a write with `w=all`, when it has nothing left to change. The repeat must reach all replicas or fail."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from itertools import count, islice

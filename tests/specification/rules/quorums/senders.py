@@ -1,7 +1,5 @@
 """Makes an attempt through a Python client, a command or the HTTP API, and returns the result in one form."""
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode, b64encode

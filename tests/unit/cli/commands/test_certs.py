@@ -1,7 +1,5 @@
 """Tests of `kvstore certs`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.cli_runner import Cli

@@ -1,7 +1,5 @@
 """Tests of when `kvstore cluster commit` prints what a membership change is waiting for."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of how `kvstore demo` checks its claims and reports the result."""
 
-from __future__ import annotations
-
 import ast
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests of the parts of `kvstore lock` that need no store."""
 
-from __future__ import annotations
-
 import os
 
 import click

@@ -1,7 +1,5 @@
 """Tests of `kvstore lock break` when the holder releases the lock while the command runs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

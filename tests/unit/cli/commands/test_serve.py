@@ -1,7 +1,5 @@
 """Tests of the options of `kvstore serve` and of how it reports an invalid configuration."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests of the warnings and summaries that `kvstore status` prints."""
 
-from __future__ import annotations
-
 from kvstore.cli.commands.status.command import describe_sync
 from kvstore.cli.common.admin.overview import ConvergenceOverview
 from kvstore.server.problems.kinds import as_text

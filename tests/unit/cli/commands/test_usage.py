@@ -1,7 +1,5 @@
 """The pages of a usage scan add up to the stored rows, wherever the pages end."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter
 from collections.abc import Sequence

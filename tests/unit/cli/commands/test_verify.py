@@ -1,7 +1,5 @@
 """Tests of `kvstore verify` without a cluster: its options, and its output and exit code for history files."""
 
-from __future__ import annotations
-
 import json
 import random
 import sys

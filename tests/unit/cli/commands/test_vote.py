@@ -1,7 +1,5 @@
 """Tests of how `kvstore vote` parses a proposal."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests of how commands open a store."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

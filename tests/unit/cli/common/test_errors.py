@@ -1,7 +1,5 @@
 """Tests of the exit codes and the advice that the command line gives for errors."""
 
-from __future__ import annotations
-
 from kvstore import errors
 from kvstore.backends.cluster.encoding.responses import error_of_fields
 from kvstore.cli.common.errors import ExitCode, advice_for, exit_code_of

@@ -1,7 +1,5 @@
 """Tests of the choice between `--endpoints` and `--file`."""
 
-from __future__ import annotations
-
 import click
 import pytest
 from click.core import ParameterSource

@@ -1,7 +1,5 @@
 """Tests of duration options and of the environment variables of options."""
 
-from __future__ import annotations
-
 import click
 import pytest
 from click.testing import CliRunner

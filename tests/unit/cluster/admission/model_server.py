@@ -1,7 +1,5 @@
 """A simulated server that runs requests one at a time behind an admission controller."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from heapq import heappop, heappush

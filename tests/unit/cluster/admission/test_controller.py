@@ -1,7 +1,5 @@
 """Tests in simulated time that admission control admits bursts and closed-loop clients, and rejects overload."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st

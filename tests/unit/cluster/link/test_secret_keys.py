@@ -1,7 +1,5 @@
 """A secret file gives the same key in every release. Otherwise the nodes would reject each other in an upgrade."""
 
-from __future__ import annotations
-
 import codecs
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests the stages of a data directory, and pins the entries that each transition stores."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.membership.directory_state import DirectoryStage, DirectoryState

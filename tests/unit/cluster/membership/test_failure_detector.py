@@ -1,7 +1,5 @@
 """Tests of when the failure detector suspects a peer."""
 
-from __future__ import annotations
-
 from kvstore.cluster.membership.failure_detector import (
     HEARTBEAT_INTERVAL_S,
     FailureDetector,

@@ -1,7 +1,5 @@
 """Tests of the health flags of peers."""
 
-from __future__ import annotations
-
 from kvstore.cluster.membership.health import HealthFlag, NodeHealth, PeerHealth
 
 

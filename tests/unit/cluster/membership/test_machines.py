@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.membership.machines import shared_machine_warnings

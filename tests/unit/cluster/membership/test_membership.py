@@ -1,7 +1,5 @@
 """Tests of forming a cluster, checking peers, and starting a new cluster from copied data directories."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.membership.membership import (

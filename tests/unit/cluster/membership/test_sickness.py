@@ -1,7 +1,5 @@
 """Tests of the rules by which a member decides that it is sick, and of what follows for its clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.membership.distances import SAMPLES_MIN, Distances

@@ -1,7 +1,5 @@
 """Tests of staging the steps of a membership change."""
 
-from __future__ import annotations
-
 from kvstore.cluster.membership.steps import (
     Join,
     SetReplicas,

@@ -1,7 +1,5 @@
 """Tests of the initial topology, the cluster id and the topology fingerprint."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

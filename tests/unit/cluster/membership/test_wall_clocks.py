@@ -1,7 +1,5 @@
 """Tests of how a node decides from heartbeat replies whose wall clock is wrong."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.membership.wall_clocks import SAMPLES_MAX, ClockStatus, WallClocks

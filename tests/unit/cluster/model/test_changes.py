@@ -1,7 +1,5 @@
 """Tests of how writes, merges and read-backs apply fencing tokens to a record."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.model.changes import READ_BACK, Merge, PutChange

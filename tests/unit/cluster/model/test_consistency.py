@@ -1,7 +1,5 @@
 """Tests of majorities and of the quorum size of each consistency level."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of replica placement: in a new cluster, and after a membership change."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import chain, combinations, product
 

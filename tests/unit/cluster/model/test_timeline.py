@@ -1,7 +1,5 @@
 """Plans over the histories that release 0.2 stored, and over writes that no history has recorded."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.history import Entry, History
 from kvstore.cluster.model.policies import Policy, PolicyTable
 from kvstore.cluster.model.timeline import VERSION_LAG_MS, Timeline, may_have_changed_unrecorded

@@ -1,7 +1,5 @@
 """Tests the message about a full disk."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

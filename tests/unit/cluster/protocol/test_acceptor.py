@@ -1,7 +1,5 @@
 """Tests of how the acceptor handles fencing tokens, the GC watermark and barriers."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.protocol.acceptor import Acceptor

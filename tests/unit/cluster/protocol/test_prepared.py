@@ -1,7 +1,5 @@
 """Tests of when a prepared ballot may be used."""
 
-from __future__ import annotations
-
 from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.storage.record import ReplicaState
 from tests.unit.cluster.records import record

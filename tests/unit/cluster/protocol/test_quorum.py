@@ -1,7 +1,5 @@
 """Tests of counting replies towards a quorum."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from kvstore.cluster.protocol.quorum import Quorum, VoteResult

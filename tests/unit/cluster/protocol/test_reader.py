@@ -1,7 +1,5 @@
 """Step-by-step tests of the write-back of a strong read."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.protocol.acceptor import Acceptor

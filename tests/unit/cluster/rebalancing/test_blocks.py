@@ -1,7 +1,5 @@
 """Tests which rows of a block are copied to the new replicas."""
 
-from __future__ import annotations
-
 from kvstore.cluster.protocol.messages.rebalancing import ListPartitionReply
 from kvstore.cluster.rebalancing.blocks import plan_copies, rows_up_to
 from kvstore.storage.engine import RowSummary

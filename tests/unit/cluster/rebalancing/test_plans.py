@@ -1,7 +1,5 @@
 """Tests of the plan that an operator sees before committing a membership change."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import pytest

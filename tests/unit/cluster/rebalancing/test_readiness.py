@@ -1,7 +1,5 @@
 """Tests of the messages that say what a membership change is waiting for."""
 
-from __future__ import annotations
-
 from kvstore.cluster.membership import epochs
 from kvstore.cluster.membership.steps import Join
 from kvstore.cluster.rebalancing.readiness import blockers

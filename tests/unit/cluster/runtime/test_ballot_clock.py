@@ -1,7 +1,5 @@
 """Tests that the ballot clock never issues a ballot twice, despite restarts, a slow disk and wall clock steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT, RESERVE_MS, BallotClock

@@ -1,7 +1,5 @@
 """Tests of the clock whose offset is read from a file, which tests use to skew the time of real nodes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvstore.cluster.runtime.skewed_clock import RELOAD_INTERVAL_S, SkewedClock

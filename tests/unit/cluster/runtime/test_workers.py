@@ -1,7 +1,5 @@
 """Tests of how items are grouped into batches."""
 
-from __future__ import annotations
-
 from kvstore.cluster.runtime.workers import in_batches
 
 

@@ -1,7 +1,5 @@
 """Tests of attributing a slow request to a node in cases where the obvious guess is wrong."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.link.span_recorder import FORWARD, RecordedWait

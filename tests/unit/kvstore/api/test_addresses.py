@@ -1,7 +1,5 @@
 """Tests of parsing endpoints, member lists and node names."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

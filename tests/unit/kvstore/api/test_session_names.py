@@ -1,7 +1,5 @@
 """An encoded session has as many encrypted key names as fit, and the previous release still reads its versions."""
 
-from __future__ import annotations
-
 import struct
 from base64 import urlsafe_b64decode
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """The files that users supply are read as editors save them, and a file that is not text is refused with its cause."""
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 

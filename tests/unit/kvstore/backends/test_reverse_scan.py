@@ -1,7 +1,5 @@
 """Tests the search that gives reverse listings to engines that only scan forwards."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_left
 from typing import Any

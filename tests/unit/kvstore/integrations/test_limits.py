@@ -1,7 +1,5 @@
 """The rate limit storage understands its URIs, rejects bad input and reports the errors of its store."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from contextlib import closing

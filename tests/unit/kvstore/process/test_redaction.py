@@ -1,7 +1,5 @@
 """Tests how keys and error messages appear in logs."""
 
-from __future__ import annotations
-
 import logging
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests the tasks that a synchronous call leaves for later calls."""
 
-from __future__ import annotations
-
 from kvstore.scheduling import waits
 from kvstore.scheduling.blocking_call import BlockingRunner
 

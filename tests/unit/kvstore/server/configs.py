@@ -1,7 +1,5 @@
 """A valid node configuration, and a helper for tests that make it invalid."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of how a node judges whether every key has a majority, and whether members may stop."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the sentences that describe broken links."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.membership.links import BrokenLink

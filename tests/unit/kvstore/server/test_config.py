@@ -1,7 +1,5 @@
 """Tests of loading a node's configuration from flags, environment variables and a TOML file."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

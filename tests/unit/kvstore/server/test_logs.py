@@ -1,7 +1,5 @@
 """Tests of a node's log format, and that logs contain no secrets or forged lines."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

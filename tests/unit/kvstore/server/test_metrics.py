@@ -1,7 +1,5 @@
 """Tests of the Prometheus exposition of a node's metrics."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.server.metrics import LATENCY_BOUNDS_S, Metrics

@@ -1,7 +1,5 @@
 """Tests of how a node groups its problems and dates them."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.problems import StoreProblem
 from kvstore.server.problems.grouping import id_of, main_problems
 from kvstore.server.problems.kinds import Kind, by_severity

@@ -1,7 +1,5 @@
 """Tests of how a node validates its certificates and TLS settings at startup."""
 
-from __future__ import annotations
-
 import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of how copy, import and rollback batch and retry their writes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Tests that different stored data has different checksums."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that decoding a row detects corruption, and of how messages show a key."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

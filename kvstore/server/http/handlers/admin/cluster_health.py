@@ -1,7 +1,5 @@
 """Handles GET /v1/cluster/health, which says whether all keys are served, and whether some members may stop."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from msgspec.structs import asdict, replace

@@ -4,8 +4,6 @@ This module validates only the form of a request. cluster/rebalancing/ decides w
 docs/guides/change-a-cluster.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Handles /v1/replicas, which shows what each replica stores for a key. These requests never repair a replica."""
 
-from __future__ import annotations
-
 from codecs import getincrementaldecoder
 from hashlib import sha256
 from typing import Any

@@ -1,7 +1,5 @@
 """Handles /v1/snapshots and /v1/restore, the routes that `kvstore backup` and `kvstore restore` use."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

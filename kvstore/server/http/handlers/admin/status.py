@@ -4,8 +4,6 @@ These are /livez, /readyz, /readyz/weak, /metrics, /v1/stats, /v1/repair, and th
 /v1/cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any

@@ -3,8 +3,6 @@
 These routes also work while authentication is off, so that tokens can be handed out before it is turned on.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

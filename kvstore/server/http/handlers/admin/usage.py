@@ -1,7 +1,5 @@
 """Handles GET /v1/usage, which adds up what takes the space, one page at a time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

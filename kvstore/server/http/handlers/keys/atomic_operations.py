@@ -4,8 +4,6 @@ A PUT or DELETE also runs here if it keeps the TTL or needs an idempotency recor
 consistency level and go through transact(), which also runs transactions (txn.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import chain
 from math import inf

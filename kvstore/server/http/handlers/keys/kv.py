@@ -5,8 +5,6 @@ response through the RequestContext, possibly before they return. They store par
 RequestContext.parse_cache, because clients send the same headers again and again.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import msgspec

@@ -1,7 +1,5 @@
 """Parses the JSON fields that operations in batches and in transactions have in common."""
 
-from __future__ import annotations
-
 from binascii import a2b_base64
 from typing import Any
 

@@ -5,8 +5,6 @@ the request does not shorten, so a request that passes this way never creates, c
 marked request counts as usual.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kvstore.cluster.model.requests import ReadOk

@@ -3,8 +3,6 @@
 All other requests run as atomic operations.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """The error messages of locks and of elections, which share their handlers and their error codes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

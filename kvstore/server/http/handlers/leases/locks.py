@@ -5,8 +5,6 @@ with `KV-Fence: NAME=TERM`, and the store then rejects writes from the leader of
 docs/guides/locks.md states the guarantees.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

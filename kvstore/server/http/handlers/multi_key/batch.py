@@ -4,8 +4,6 @@ A batch is not atomic. Each operation has its own result, and an operation that 
 batch_parsing.py parses the body, and batch_run.py runs the operations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parses the body of a batch request, and converts each operation to a request for the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Annotated, Any

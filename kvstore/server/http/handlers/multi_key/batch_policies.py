@@ -1,7 +1,5 @@
 """Applies the consistency settings of policies to a batch, whose keys are in its body."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import UNSET

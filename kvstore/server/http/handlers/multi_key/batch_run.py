@@ -9,8 +9,6 @@ An operation that is rejected for overload is retried here. A client cannot do t
 later operations on the key would have run already, and the batch's idempotency key would replay the rejection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

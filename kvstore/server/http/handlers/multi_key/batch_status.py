@@ -1,7 +1,5 @@
 """Finds the status under which a batch is counted, because its response has the status 200 even if operations fail."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from typing import Concatenate

@@ -5,8 +5,6 @@ calls finish, so that a slow key does not delay the other calls. Sharing a reque
 cost of HTTP for each call, which is a large part of the cost of a get.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import defaultdict

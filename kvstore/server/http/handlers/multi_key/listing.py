@@ -4,8 +4,6 @@ A page ends at its limit, or when half of the request's timeout has passed. Its 
 With `snapshot`, all pages show the same moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -7,8 +7,6 @@ a client can show its progress. For a token with a rate limit, a request deletes
 The request's `w` also applies to the keys that it finds deleted, because a replica may have missed their tombstones.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import aclosing, contextmanager

@@ -5,8 +5,6 @@ not fit into the session could lie in any range, so the page then reads all repl
 session, but brings those that it has up to date.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from time import monotonic

@@ -3,8 +3,6 @@
 This module parses and authorises the request. The transaction protocol is in cluster/transactions/.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import UNSET

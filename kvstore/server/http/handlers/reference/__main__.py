@@ -1,7 +1,5 @@
 """Writes the HTTP reference as Markdown to the file named on the command line. It needs no running node."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -5,8 +5,6 @@ error message, the field states that rule there as a schema keyword, which does 
 extra keyword that it generates itself, such as `type`. To replace one, put it under the key `override`.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Turns the OpenAPI document into the headings, paragraphs, tables and examples of the HTTP reference page."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

@@ -9,8 +9,6 @@ the template or in a generated schema, is replaced by the fragment of that name.
 those of the fragment.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Handles GET / and GET /openapi.json, which describe the node and its HTTP API."""
 
-from __future__ import annotations
-
 from html import escape
 
 from kvstore.server.http.handlers.reference import rendering

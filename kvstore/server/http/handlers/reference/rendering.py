@@ -1,7 +1,5 @@
 """Formats the HTTP reference as Markdown for docs/reference/http.md, and as HTML for the home page of a node."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from hashlib import sha256

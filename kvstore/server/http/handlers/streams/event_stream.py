@@ -5,8 +5,6 @@ as a request in flight nor as a connection. Streams are flushed in small groups,
 between.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque

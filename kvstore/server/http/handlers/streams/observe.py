@@ -1,7 +1,5 @@
 """Handles GET /v1/observe/{name}, which streams the leaders of an election as server-sent events."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

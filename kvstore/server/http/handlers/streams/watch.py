@@ -1,7 +1,5 @@
 """Handles GET /v1/watch, which streams the changes of keys. event_stream.py sends them to the client."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

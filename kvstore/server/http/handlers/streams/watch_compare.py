@@ -1,7 +1,5 @@
 """Handles POST /v1/watch/compare, which tells a mirror how its copy differs from a strong listing."""
 
-from __future__ import annotations
-
 from kvstore.api.bodies.comparisons import BODY_BYTES_MAX, ChangedKey, CompareBody, Comparison, buckets_in, ranges_of
 from kvstore.cluster.model.key_digests import BUCKETS, HASH_BITS, folded, pack, unpack
 from kvstore.cluster.watching.events import WatchUnavailable

@@ -1,7 +1,5 @@
 """Handles POST /v1/watch/progress, which tells how many events a watch must deliver to be current."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct

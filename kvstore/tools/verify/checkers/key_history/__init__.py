@@ -4,8 +4,6 @@ changes.py collects what is known about each change, entries.py checks the entri
 value must be unique for its key, and the keys must be absent at the start.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvstore.tools.verify.checkers.key_history.changes import ChangeLog

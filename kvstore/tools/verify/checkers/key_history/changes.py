@@ -3,8 +3,6 @@
 A position is the index of an event in the run's history, so positions give the real-time order.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from math import inf

@@ -1,7 +1,5 @@
 """Compares the entries that a read of a key's history returned with the changes of that key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 

@@ -5,8 +5,6 @@ change of a key without the earlier ones. The order of unrelated changes is not 
 different clocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvstore.tools.verify.checkers.key_history.changes import Change, ChangeLog, Problem, end_of

@@ -4,8 +4,6 @@ Sets of operations are stored as bit masks. In this module, a *position* is an i
 operations, sorted by completion time.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple

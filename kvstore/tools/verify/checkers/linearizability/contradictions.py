@@ -13,8 +13,6 @@ Checking these rules first saves time. With many concurrent operations, a search
 operations before it noticed that a rule is broken.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

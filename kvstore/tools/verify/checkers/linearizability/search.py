@@ -36,8 +36,6 @@ value is needed by the operation that completes soonest.
 The search is resumable: the caller runs it for any number of iterations at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ The search uses the index to avoid overwriting a value that a later read must st
 and to decide which write to try first.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Sequence

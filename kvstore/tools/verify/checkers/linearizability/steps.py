@@ -9,8 +9,6 @@ The code in this package uses these terms:
 - A *blind* change is an unconditional write.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 from typing import Final, NamedTuple
 

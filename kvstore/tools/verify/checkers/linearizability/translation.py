@@ -22,8 +22,6 @@ the only operations between such a write and the next unconditional write are ot
 key keeps its earlier state until that unconditional write, and no operation sees the difference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 

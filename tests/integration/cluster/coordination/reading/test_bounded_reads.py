@@ -1,7 +1,5 @@
 """Tests reads with a bound on staleness, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

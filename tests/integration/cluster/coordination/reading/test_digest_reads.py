@@ -3,8 +3,6 @@
 A read falls back to its own request whenever the replicas may disagree.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

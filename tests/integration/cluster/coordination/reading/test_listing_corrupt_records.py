@@ -1,7 +1,5 @@
 """Tests listings over replicas with corrupt records. Another replica supplies the record, or the listing fails."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests that every kind of read with R + W > N finds a weak write that the replicas' newest record does not show."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

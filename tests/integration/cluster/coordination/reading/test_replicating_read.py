@@ -1,7 +1,5 @@
 """A record reaches W replicas although nothing is written: for a replay, and for the listing of a prefix delete."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.model.consistency import Level

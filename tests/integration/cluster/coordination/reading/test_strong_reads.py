@@ -1,7 +1,5 @@
 """Tests strong reads and strong listings while a proposal is accepted by only one replica."""
 
-from __future__ import annotations
-
 from kvstore.cluster.model.requests import ListOk, ReadOk, TimedOut, WriteOk
 from kvstore.cluster.protocol.messages.replication import Accept, Forward, Prepare, ReadRecord
 from tests.support.in_process_cluster import Delivery, form_cluster

@@ -3,8 +3,6 @@
 Anti-entropy would deliver the same writes as the hints, so these helpers drop its messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.cluster.coordination.weak_writing.hints import INTERVAL_S

@@ -1,7 +1,5 @@
 """Tests that displaced weak writes are re-proposed (merged), and that merges do not block other requests."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

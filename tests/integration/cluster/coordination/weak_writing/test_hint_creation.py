@@ -1,7 +1,5 @@
 """Tests when a weak or eventual write stores a hint for a replica that misses the write."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

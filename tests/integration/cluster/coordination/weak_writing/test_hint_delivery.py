@@ -1,7 +1,5 @@
 """Tests how hints are delivered to a replica that returns, and how their total size is limited."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests weak rounds, in which weak and eventual writes share one message but are acknowledged individually."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

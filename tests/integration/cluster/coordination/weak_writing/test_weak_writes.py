@@ -1,7 +1,5 @@
 """Tests weak and eventual writes against replicas that are slow, down, or bound by a promise."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

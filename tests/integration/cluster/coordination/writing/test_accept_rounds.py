@@ -3,8 +3,6 @@
 A write that does not reach a quorum in the round falls back to its own protocol run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 

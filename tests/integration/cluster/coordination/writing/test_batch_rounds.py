@@ -1,7 +1,5 @@
 """Tests how the primary and the replicas handle the puts of a batch on the fast path."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

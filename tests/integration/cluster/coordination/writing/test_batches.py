@@ -1,7 +1,5 @@
 """Tests batches of puts. Puts with the same primary are forwarded together, but each put has its own outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from random import Random

@@ -1,7 +1,5 @@
 """Tests clients that compete to compare-and-set one key. Every client succeeds in turn, and no update is lost."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

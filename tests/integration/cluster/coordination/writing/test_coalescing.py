@@ -1,7 +1,5 @@
 """Tests coalescing, in which queued puts of one key share a proposal and each put still gets a valid outcome."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

@@ -1,7 +1,5 @@
 """Tests prepare rounds, in which puts without a prepared ballot share one prepare and then one accept message."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the per-key write queue on the primary: ordering, deadlines and overload."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a retry finds the result of its first attempt after a put without a request id has overwritten the key."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

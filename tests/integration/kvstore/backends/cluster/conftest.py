@@ -1,7 +1,5 @@
 """Fixtures for tests of the cluster backend, which run against scripted nodes on real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests that the client's retries do not keep a busy cluster from finishing transactions. The time is virtual."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

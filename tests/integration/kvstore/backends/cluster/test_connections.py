@@ -1,7 +1,5 @@
 """Tests the cluster backend's connections against raw sockets that break, stall or do not speak HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

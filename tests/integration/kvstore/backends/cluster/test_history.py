@@ -1,7 +1,5 @@
 """Tests how the calls for history and policies treat unsupported features and lost responses."""
 
-from __future__ import annotations
-
 import pytest
 
 import kvstore

@@ -1,7 +1,5 @@
 """Tests when a write with an idempotency key is retried, and which responses settle its unknown outcome."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

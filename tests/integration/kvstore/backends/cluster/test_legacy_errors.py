@@ -1,7 +1,5 @@
 """Tests that the client tells a feature that a node lacks from an invalid request."""
 
-from __future__ import annotations
-
 import pytest
 
 import kvstore

@@ -1,7 +1,5 @@
 """Tests the requests with which the cluster backend acquires, waits for, renews and releases a lock."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import signal

@@ -1,7 +1,5 @@
 """Which addresses a client with `follow_members=True` uses, and which of them receive its credentials."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable

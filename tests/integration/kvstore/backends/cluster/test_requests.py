@@ -1,7 +1,5 @@
 """Tests how the cluster backend encodes calls as HTTP requests, and decodes the responses."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Tests which failures the cluster backend retries, on which node, and which error the caller gets in the end."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

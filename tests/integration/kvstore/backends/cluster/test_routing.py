@@ -1,7 +1,5 @@
 """Tests which node a routing client tries first, and that routing does not change the rules for retries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, nullcontext

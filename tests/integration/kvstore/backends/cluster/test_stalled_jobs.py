@@ -1,7 +1,5 @@
 """How jobs on a whole prefix go on after each kind of failure, and when they give up."""
 
-from __future__ import annotations
-
 import pytest
 
 import kvstore

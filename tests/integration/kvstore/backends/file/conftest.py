@@ -1,7 +1,5 @@
 """Fixtures for tests of the file backend: a path, an adjustable clock, and clients that share the file."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A file on a full disk, which is a small tmpfs, says when history prevents a delete, and leaves a way out."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

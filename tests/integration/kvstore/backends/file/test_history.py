@@ -1,7 +1,5 @@
 """Tests the rules of history that are particular to a file. tests/contracts/stores/test_history.py has the others."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime

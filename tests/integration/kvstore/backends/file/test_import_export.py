@@ -1,7 +1,5 @@
 """Tests import and export with a corrupt value, with concurrent changes and with a full disk."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests keys and values in a file opened with kvstore.open(), including busy, corrupt and foreign files."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """Tests the lease start times and the queue of waiters that the file backend stores for each lock."""
 
-from __future__ import annotations
-
 from kvstore.backends.file import lock_metadata
 from kvstore.backends.file.boot_id import monotonic_clock_id
 from kvstore.backends.file.lock_metadata import LockMetadata

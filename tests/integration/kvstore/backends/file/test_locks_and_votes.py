@@ -1,7 +1,5 @@
 """Tests locks, fencing tokens, elections and votes among clients that share a file."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

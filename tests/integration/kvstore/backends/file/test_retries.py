@@ -1,7 +1,5 @@
 """The file backend replays the result of a retried write even while the file is locked against writing."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

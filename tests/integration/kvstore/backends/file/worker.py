@@ -12,8 +12,6 @@ The worker appends each event to LOG as a line of JSON before it starts the next
 therefore lacks at most its last step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """A helper that sends POST /v1/batch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, HttpResponse

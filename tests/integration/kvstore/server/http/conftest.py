@@ -1,7 +1,5 @@
 """Fixtures that run real nodes in the test's event loop. See in_process_node.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """A wrapper that records the calls from the HTTP server to the cluster, and can delay or replace their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial

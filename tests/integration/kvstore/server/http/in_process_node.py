@@ -4,8 +4,6 @@ The node is assembled by the product's own Node class. It differs from a product
 keeps the data in memory, and the HTTP server calls the cluster through a FaultInjector.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Helpers that observe a running node: its metrics, its liveness and the tasks that it creates."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator

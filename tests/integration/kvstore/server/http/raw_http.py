@@ -1,7 +1,5 @@
 """Sends HTTP requests as raw bytes, for tests that need malformed requests or exact control over a connection."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Helpers for tests that send a request to every route of a node."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.api.bodies.shared_calls import may_share

@@ -1,7 +1,5 @@
 """Tests of authentication, authorization and the audit log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """Tests of POST /v1/batch."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

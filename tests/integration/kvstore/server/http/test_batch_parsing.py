@@ -1,7 +1,5 @@
 """Tests the errors that reject a whole batch body."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.api.limits import OPERATIONS_MAX

@@ -1,7 +1,5 @@
 """Tests of how a batch schedules its operations: concurrency, ordering, deadlines, exceptions and cancellation."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

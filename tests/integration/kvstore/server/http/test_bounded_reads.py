@@ -1,7 +1,5 @@
 """Tests how `max-staleness` combines with policies and with a rolling upgrade."""
 
-from __future__ import annotations
-
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 
 GET = {"operations": [{"op": "get", "key": "p/k"}]}

@@ -1,7 +1,5 @@
 """While a node serves many requests for single keys, its bulk requests do less at a time and take turns."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

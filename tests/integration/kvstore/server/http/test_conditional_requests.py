@@ -4,8 +4,6 @@ Each request in the tables is sent in three ways: with headers that aiohttp must
 fast path, and pipelined after another request. All three must give the same response.
 """
 
-from __future__ import annotations
-
 import re
 from itertools import count
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the connection limit, the eviction of connections, and clients that disconnect."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Tests the policy settings consistency, r, w and writes_need over HTTP."""
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64encode

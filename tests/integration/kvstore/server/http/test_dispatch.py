@@ -1,7 +1,5 @@
 """Tests of the checks and response headers that all routes share, both through aiohttp and on the fast path."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

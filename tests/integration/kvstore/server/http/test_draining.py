@@ -1,7 +1,5 @@
 """Tests that a stopping node announces its shutdown, and still responds to the clients that have connected."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """What still works while a token has used up its rate limit, and how the client reports what does not."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

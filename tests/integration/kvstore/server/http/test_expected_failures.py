@@ -3,8 +3,6 @@
 The requests are the examples of the OpenAPI document, so a new route is covered as soon as it is documented.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

@@ -1,7 +1,5 @@
 """Tests of the fast path, which serves plain reads and writes without a task. Clients must not see any difference."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

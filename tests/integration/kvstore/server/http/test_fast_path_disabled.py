@@ -1,7 +1,5 @@
 """With --disable-http-fast-path, aiohttp parses and handles every request."""
 
-from __future__ import annotations
-
 import json
 
 from tests.integration.kvstore.server.http.in_process_node import StartNode

@@ -1,7 +1,5 @@
 """Tests of overload rejections on the fast path, both immediate and delayed. They must equal ordinary rejections."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

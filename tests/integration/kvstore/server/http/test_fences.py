@@ -1,7 +1,5 @@
 """Tests of the KV-Fence header: its syntax, the routes that accept it, and the errors for stale fencing tokens."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A full disk rejects the deletion of a key with history, says why, and leaves the operator a way out."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator
 

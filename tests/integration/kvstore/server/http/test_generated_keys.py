@@ -1,7 +1,5 @@
 """Tests that a node refuses a generated idempotency key whose record may have expired, and only such a key."""
 
-from __future__ import annotations
-
 import pytest
 
 import kvstore

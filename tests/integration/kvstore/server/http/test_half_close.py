@@ -1,7 +1,5 @@
 """Tests of clients that close their sending side after their last request."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """Tests of the header cache, which lets the fast path skip parsing for headers that the server has seen before."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

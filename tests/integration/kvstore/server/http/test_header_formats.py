@@ -1,7 +1,5 @@
 """Tests of the formats of media types, dates, receipts and error codes."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of retries with an idempotency key: which responses are replayed, and how idempotency records are stored."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Tests of the order in which a flooded node starts requests, and of what still gets through."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """Tests of GET, HEAD, PUT and DELETE of a single key."""
 
-from __future__ import annotations
-
 from typing import Any
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Tests that a write which races with a node's shutdown has a known outcome, however slow the client or the node is."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """Tests that expired access tokens and finished copies leave nothing behind on a node."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests of the listening sockets: how fast they accept connections, and that they close cleanly."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

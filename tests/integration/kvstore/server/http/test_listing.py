@@ -1,7 +1,5 @@
 """Tests of GET /v1/kv, which lists keys."""
 
-from __future__ import annotations
-
 import base64
 
 import pytest

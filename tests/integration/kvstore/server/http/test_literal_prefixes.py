@@ -1,7 +1,5 @@
 """A prefix that looks like a pattern or a list is refused, unless the caller says that it is literal."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from urllib.parse import urlencode

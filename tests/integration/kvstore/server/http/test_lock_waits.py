@@ -1,7 +1,5 @@
 """Tests of clients that wait for a lock: disconnects, admission limits, and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests of /v1/locks: acquiring, renewing, releasing, showing and listing locks."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

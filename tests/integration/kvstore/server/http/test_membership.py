@@ -3,8 +3,6 @@
 tests/e2e/cluster/test_membership_changes.py tests the changes themselves.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

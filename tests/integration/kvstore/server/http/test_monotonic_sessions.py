@@ -3,8 +3,6 @@
 The node's memory for bounded reads stands in for every stale copy, because a test can fill it at will.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

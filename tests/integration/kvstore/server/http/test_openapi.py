@@ -1,7 +1,5 @@
 """Tests that /openapi.json describes what the server actually does."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import re
 from typing import Any

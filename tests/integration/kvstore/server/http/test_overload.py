@@ -1,7 +1,5 @@
 """Tests of admission control: which requests an overloaded node rejects, and how it responds."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Repeated 429 responses leave in order and at a steady pace, unless too many wait or the node is shutting down."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A policy affects only the requests that can reach its keys, and the errors that it causes name it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests POST /v1/policies/harms."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.integration.kvstore.server.http.in_process_node import HttpNode

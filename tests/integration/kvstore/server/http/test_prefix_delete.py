@@ -1,7 +1,5 @@
 """Tests of DELETE /v1/kv, which deletes the keys under a prefix page by page."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.model.requests import NodeOverloaded, TimedOut, Unknown

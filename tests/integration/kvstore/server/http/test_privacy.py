@@ -1,7 +1,5 @@
 """Tests that a tenant learns nothing of another through any route, and that a node's log reveals no key."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import traceback

@@ -2,8 +2,6 @@
 
 # ruff: noqa: ASYNC110 - a node has no event for the end of a scrub or a count
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import patch

@@ -3,8 +3,6 @@
 See cluster/coordination/writing/cas_queue.py for how the primary uses the tickets.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the rate limits of access tokens. Most of them stop the node's request clock, so that no bucket refills."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Tests of malformed and unusual requests, including request smuggling, which are sent as raw bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Tests of the HTTP API reference: the page that a node serves at `/`, docs/reference/http.md, and its examples."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

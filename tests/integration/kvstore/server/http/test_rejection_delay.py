@@ -1,7 +1,5 @@
 """Tests of RejectionDelay, which delays overload rejections only if that slows down clients that retry at once."""
 
-from __future__ import annotations
-
 from heapq import heappop, heappush
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Tests of POST /v1/repair, and of the convergence statistics in GET /v1/cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired

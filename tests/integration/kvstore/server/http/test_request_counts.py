@@ -1,7 +1,5 @@
 """Tests that the statistics and the metrics count every request, under the name of its operation."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

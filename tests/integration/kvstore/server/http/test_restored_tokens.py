@@ -1,7 +1,5 @@
 """Tests that a restore over plain HTTP lets the backup's access tokens work only on request."""
 
-from __future__ import annotations
-
 import time
 from base64 import b64encode
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that an idempotency key belongs to an access token, whichever of its secrets an attempt has."""
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the HTTP server as a whole: Host and Origin checks, status routes, metrics and shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 

@@ -1,7 +1,5 @@
 """The text of a session, which applications put in cookies, shows its key names only to the token that wrote it."""
 
-from __future__ import annotations
-
 import hmac
 import struct
 import zlib

@@ -4,8 +4,6 @@ The client acts as a proxy does. It sends random requests of different users ove
 after a response with `Connection: close`. No request changes what a later one reads, so the responses are comparable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

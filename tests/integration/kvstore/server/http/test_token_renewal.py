@@ -2,8 +2,6 @@
 
 # ruff: noqa: ASYNC110 - a node has no events for these conditions
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -3,8 +3,6 @@
 tests/integration/cluster/coordination/test_expiry.py tests the expiry itself.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.model.requests import WriteRequest

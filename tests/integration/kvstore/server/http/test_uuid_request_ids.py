@@ -1,7 +1,5 @@
 """Tests that a write with a version 7 UUID and `idempotency=logged` is applied once, whatever its client's clock is."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Tests of /v1/votes and /v1/elections."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests of the routes for mirrors, with a slow node and with the requests that a mirror never sends."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

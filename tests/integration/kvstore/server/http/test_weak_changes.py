@@ -1,7 +1,5 @@
 """Tests of weak and eventual increments and appends: their responses, retries and batches."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

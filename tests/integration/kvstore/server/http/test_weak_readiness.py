@@ -1,7 +1,5 @@
 """Tests of the node states in which GET /readyz/weak succeeds."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.membership.health import HealthFlag

@@ -1,7 +1,5 @@
 """Tests the proxy with which `kvstore verify` cuts, holds, delays, duplicates and reorders frames between nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

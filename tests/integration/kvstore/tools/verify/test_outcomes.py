@@ -1,7 +1,5 @@
 """Tests which outcome `kvstore verify` records for each response. It records `fail` only if nothing was applied."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Tests the HTML timeline on which `kvstore verify` shows a violation, in a real browser."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

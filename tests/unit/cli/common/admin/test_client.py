@@ -1,7 +1,5 @@
 """Tests of how the admin client discovers the members of a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

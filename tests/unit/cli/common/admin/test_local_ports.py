@@ -1,7 +1,5 @@
 """Tests of the limits on the size and the base port of a local cluster."""
 
-from __future__ import annotations
-
 from kvstore.cli.common.admin.local_ports import BASE_PORT_MAX
 from kvstore.tools.local.cluster import Layout
 

@@ -1,7 +1,5 @@
 """Tests of parsing the response of `/v1/cluster`."""
 
-from __future__ import annotations
-
 from kvstore.cli.common.admin.overview import ClusterOverview
 from tests.unit.cli.overviews import overview_json
 

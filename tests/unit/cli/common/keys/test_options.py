@@ -1,7 +1,5 @@
 """Tests of how key commands get a fencing token from `--fence` or the environment."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

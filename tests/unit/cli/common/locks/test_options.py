@@ -1,7 +1,5 @@
 """Tests of the lock token and the default owner name of lock commands."""
 
-from __future__ import annotations
-
 import io
 import sys
 

@@ -1,7 +1,5 @@
 """Tests of the error messages of lock and election commands."""
 
-from __future__ import annotations
-
 from kvstore import errors
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.locks.requests import LEADERSHIP, LOCK, lock_held_error

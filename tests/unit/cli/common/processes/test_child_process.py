@@ -1,7 +1,5 @@
 """Tests of the check that a command exists before its lock is acquired."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cli.common.processes.child_process import CannotStart, require_command_exists

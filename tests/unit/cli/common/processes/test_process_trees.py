@@ -1,7 +1,5 @@
 """Tests of finding the descendants of a process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

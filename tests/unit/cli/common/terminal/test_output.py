@@ -1,7 +1,5 @@
 """Tests of table and JSON output."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

@@ -1,7 +1,5 @@
 """Tests of the progress lines that a command writes when stderr is not a terminal."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cli.common.terminal.progress import ProgressDisplay

@@ -1,7 +1,5 @@
 """Tests that a table fits the terminal width without truncating its cells."""
 
-from __future__ import annotations
-
 import pytest
 from rich.cells import cell_len
 

@@ -1,7 +1,5 @@
 """Tests of when the write queue of one key rejects new writes."""
 
-from __future__ import annotations
-
 from itertools import repeat
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a grant expires only after this process has observed it unrenewed for its whole lease."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.model.locks import lease_tracker

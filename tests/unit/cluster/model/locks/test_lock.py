@@ -5,8 +5,6 @@ than permits, each grant must have a higher fencing token than all earlier ones,
 holder considers the lease to be over.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import pytest

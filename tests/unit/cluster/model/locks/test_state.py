@@ -1,7 +1,5 @@
 """Tests of the state that a lock's register stores, and of the pure functions that change it."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Tests of the rule that decides whether the holder of a lock is stuck."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.model.locks.outcomes import HolderStatus, LockStatus, WaiterStatus

@@ -1,7 +1,5 @@
 """Tests of the vote, in which the first proposal wins permanently."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged

@@ -1,7 +1,5 @@
 """Step-by-step tests of how the proposer handles fencing tokens, the GC watermark and retries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import count
 from typing import Any

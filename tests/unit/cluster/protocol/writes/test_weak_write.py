@@ -1,7 +1,5 @@
 """Step-by-step tests of weak writes that are older than the GC watermark."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from typing import Any
 

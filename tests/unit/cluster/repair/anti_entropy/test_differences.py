@@ -1,7 +1,5 @@
 """Tests of finding the keys that differ between two replicas, and of grouping hash tree leaves for comparison."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.repair.anti_entropy.differences import (

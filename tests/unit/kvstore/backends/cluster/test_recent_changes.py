@@ -1,7 +1,5 @@
 """Tests which node a client chooses after its weak increments and appends."""
 
-from __future__ import annotations
-
 from kvstore.backends.cluster.pool.recent_changes import KEYS_MAX, RecentChanges
 
 

@@ -1,7 +1,5 @@
 """Tests how the retries of a request end when its time runs out."""
 
-from __future__ import annotations
-
 from random import Random
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Which earlier values a mirror keeps for setting()."""
 
-from __future__ import annotations
-
 import pickle
 from itertools import count
 from pathlib import Path

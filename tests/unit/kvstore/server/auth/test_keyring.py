@@ -1,7 +1,5 @@
 """Tests on a virtual clock of how long a node accepts offline tokens, and of when it saves them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import wraps

@@ -1,7 +1,5 @@
 """The sample of recent keys, and the ranking that is computed from it."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.cluster.protocol.messages.stats import HotKeysReply, ReadHotKeys

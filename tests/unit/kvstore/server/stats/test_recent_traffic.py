@@ -1,7 +1,5 @@
 """Tests of the recent traffic that the console draws."""
 
-from __future__ import annotations
-
 from kvstore.api.bodies.stats_report import MemberStats
 from kvstore.cluster.model.stats import StatsSample, TrafficStats
 from kvstore.server.metrics import LatencySeries

@@ -1,7 +1,5 @@
 """Tests of identifying slow members from their statistics."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.api.bodies.stats_report import MemberStats

@@ -1,7 +1,5 @@
 """Tests of how a local cluster chooses its ports and the environment of its nodes."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

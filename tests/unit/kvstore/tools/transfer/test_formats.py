@@ -1,7 +1,5 @@
 """The readers of `kvstore import FILE` accept files as people save them, and name the line and cause of a problem."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

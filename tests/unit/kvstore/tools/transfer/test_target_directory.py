@@ -4,8 +4,6 @@ Every key must survive the round trip, every file must be written atomically, an
 directory or through a symbolic link.
 """
 
-from __future__ import annotations
-
 import os
 import unicodedata
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A brute-force linearizability checker that the tests use as a reference. It tries every order of the operations."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Builders of operations, and an assertion helper, that the tests of several checkers share."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvstore.tools.verify.verdict import CheckResult, Verdict

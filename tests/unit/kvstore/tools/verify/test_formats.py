@@ -1,7 +1,5 @@
 """Tests of reading history files in the three supported formats."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests of recording a history."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of running all applicable checkers on one history."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the key ranges that the SQLite reader scans."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

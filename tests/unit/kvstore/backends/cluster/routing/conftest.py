@@ -1,7 +1,5 @@
 """Runs the routing tests in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A builder of cluster overviews for the routing tests."""
 
-from __future__ import annotations
-
 import msgspec
 
 from kvstore.backends.cluster.routing.table import RoutingOverview

@@ -1,7 +1,5 @@
 """Tests of how the router measures round-trip times and prefers near nodes, on a simulated clock."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvstore.backends.cluster.routing.route import Destination

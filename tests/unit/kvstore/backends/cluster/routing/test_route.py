@@ -1,7 +1,5 @@
 """Tests of finding the key and the kind of node that an HTTP request should be routed to."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Tests of when the client's router fetches, refreshes and distrusts its routing table."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """Tests that the client's routing table chooses the same nodes as the cluster does."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests that an HTTP response is parsed the same way wherever the network splits it."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvstore.backends.cluster.transport.response_parser import ResponseParser

@@ -1,7 +1,5 @@
 """The cache file of a mirror, with several writers, damage and unusable paths."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests of the strict percent-decoding of keys in URL paths."""
 
-from __future__ import annotations
-
 from urllib.parse import quote, quote_from_bytes
 
 import pytest

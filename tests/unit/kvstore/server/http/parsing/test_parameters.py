@@ -1,7 +1,5 @@
 """Tests of the strict parsing of query strings."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

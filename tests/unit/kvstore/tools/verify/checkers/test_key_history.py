@@ -1,7 +1,5 @@
 """Tests the checker of history entries and rollback plans with hand-written runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

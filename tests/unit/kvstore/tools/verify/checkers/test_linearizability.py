@@ -1,7 +1,5 @@
 """Tests of the linearizability checker, including a comparison with a brute-force search on random histories."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests of the checker for locks and fencing tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

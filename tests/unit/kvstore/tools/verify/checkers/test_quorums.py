@@ -1,7 +1,5 @@
 """Tests of the checker for the rule that a read reflects every acknowledged write if R + W > N."""
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 from typing import Any

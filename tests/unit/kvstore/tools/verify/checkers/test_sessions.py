@@ -1,7 +1,5 @@
 """Tests of the checker for session guarantees."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Weak increments and appends are applied exactly once and in order, unless their node's outbox was lost."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of planning faults from a seed, and of deciding whether a fault had an effect."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 
