@@ -71,6 +71,7 @@ lint-python: $(VENV)/.develops
 	$(BIN)/mypy
 	$(BIN)/mypy examples tests/contracts/result_types.py
 	$(BIN)/lint-imports
+	$(BIN)/lint-imports --config .ci/tool-imports.toml
 	$(BIN)/python -m tests.contracts.operation_table
 	$(BIN)/python -m tests.specification.coverage
 	$(BIN)/python -m tests.refusals.coverage
