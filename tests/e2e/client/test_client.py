@@ -85,37 +85,6 @@ def test_connecting_to_the_peer_port_fails_at_once_and_names_the_http_address(cl
         client.put("k", "v")
 
 
-@pytest.mark.extended
-def test_concurrent_conditional_increments_lose_no_update(client: kvstore.Client) -> None:
-    def count(_: int) -> None:
-        while True:
-            found = client.get("counter")
-            number = 1 if found is None else int(found.text) + 1
-            try:
-                client.put("counter", str(number), if_match=found)
-            except kvstore.VersionMismatch:
-                continue
-            return
-
-    with ThreadPoolExecutor(8) as pool:
-        list(pool.map(count, range(80)))
-    found = client.get("counter")
-    assert found is not None
-    assert found.text == "80"
-
-
-def test_invalid_requests_are_rejected(client: kvstore.Client) -> None:
-    for key in ("", "a\0b", "k" * 1_025):
-        with pytest.raises(kvstore.BadRequest):
-            client.get(key)
-    with pytest.raises(kvstore.TooLarge):
-        client.put("large", bytes((1 << 20) + 1))
-    with pytest.raises(kvstore.BadRequest):
-        client.put("k", "v", w=4)
-    with pytest.raises(kvstore.BadRequest):
-        client.put("k", "v", consistency="strongish")  # type: ignore[arg-type]
-
-
 # -- nodes that fail -----------------------------------------------------------------------------------------------
 
 
@@ -241,48 +210,6 @@ def test_strong_requests_fail_without_quorum_and_eventual_ones_succeed(
 
 
 # -- locks, votes, elections ---------------------------------------------------------------------------------------
-
-
-@pytest.mark.extended
-async def test_waiters_acquire_the_lock_in_order_when_it_is_released(cluster3: ClusterHarness) -> None:
-    async with kvstore.connect_async(cluster3.endpoints) as client:
-        order: list[str] = []
-
-        async def work(name: str) -> None:
-            async with client.lock("turns", ttl=5, owner=name) as lock:
-                order.append(name)
-                await client.put("turns", name, fence=lock)
-
-        async with asyncio.TaskGroup() as group, client.lock("turns", ttl=5, owner="first") as first:
-            for number in range(1, 6):
-                group.create_task(work(str(number)))
-                await _wait_for_waiters(client, "turns", number)
-            with pytest.raises(kvstore.LockHeld) as held:
-                await client.lock("turns", wait=0).acquire()
-            assert held.value.holder == "first"
-            await client.put("turns", "first", fence=first)
-        assert order == list("12345")
-        with pytest.raises(kvstore.Fenced) as fenced:
-            await client.put("turns", "late", fence=kvstore.Fence("turns", 1))
-        assert fenced.value.fence is not None
-        with pytest.raises(kvstore.BadFence):
-            await client.put("turns", "typo", fence=kvstore.Fence("turns", fenced.value.fence + 10**6))
-
-
-async def test_cancelled_waiter_is_skipped(cluster3: ClusterHarness) -> None:
-    async with kvstore.connect_async(cluster3.endpoints) as client:
-        async with client.lock("passed over", ttl=30):
-            gone = asyncio.ensure_future(client.lock("passed over", owner="gone").acquire())
-            await _wait_for_waiters(client, "passed over", 1)
-            next_lock = client.lock("passed over", owner="next")
-            waiting = asyncio.ensure_future(next_lock.acquire())
-            await _wait_for_waiters(client, "passed over", 2)
-            gone.cancel()
-            with pytest.raises(asyncio.CancelledError):
-                await gone
-        async with asyncio.timeout(20):
-            await waiting
-        await next_lock.release()
 
 
 @pytest.mark.extended

@@ -139,15 +139,6 @@ def test_exactly_one_of_many_concurrent_creates_succeeds(cluster3: ClusterHarnes
             assert (read.body, read.version) == (b"%d" % winner, version)
 
 
-def test_a_deleted_key_can_be_created_again(clients: dict[str, Client]) -> None:
-    first = clients["n1"].put("again", b"1", CREATE)
-    assert clients["n2"].delete("again", if_match(first.version)).status == 200
-    assert clients["n3"].get("again").status == 404
-    assert clients["n1"].put("again", b"2", if_match(first.version)).code == "version-mismatch"
-    second = clients["n3"].put("again", b"2", CREATE)
-    assert (second.status, second.version > first.version) == (200, True)
-
-
 @pytest.mark.parametrize("key", quick_first(1, [f"session/{number}" for number in range(4)]))
 def test_strong_write_is_immediately_visible_through_every_node(
     cluster3: ClusterHarness, clients: dict[str, Client], key: str

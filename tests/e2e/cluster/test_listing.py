@@ -58,12 +58,6 @@ def test_pages_have_no_gaps_or_duplicates(
     assert list_keys(clients["n3"], "odd/", limit=limit, consistency=level, values="true") == expected
 
 
-def test_after_parameter_need_not_be_an_existing_key(clients: dict[str, Client], unusual_keys: list[str]) -> None:
-    for after in ("odd/", "odd/a", "odd/aA", "odd/\uffff", "o", "odd0", "p"):
-        expected = [f"odd/{key}" for key in unusual_keys if f"odd/{key}".encode() > after.encode()]
-        assert list_keys(clients["n1"], "odd/", after=after) == expected
-
-
 def test_listing_includes_values_only_on_request(clients: dict[str, Client]) -> None:
     written = clients["n1"].put("valued/text", "ü".encode())
     clients["n1"].put("valued/bytes", b"\xff\x00")

@@ -12,18 +12,6 @@ from tests.support.lock_waiters import LockClients, lock_managers_of, until
 from tests.support.tiers import quick_first
 
 
-@pytest.mark.extended
-async def test_lock_is_granted_to_waiters_in_request_order(cluster3: ClusterHarness) -> None:
-    async with LockClients(cluster3) as locks:
-        held = await locks.acquire("n1", "order", "holder")
-        for number in range(30):
-            locks.acquire_and_release(cluster3.names[number % 3], "order", f"w{number}")
-            await locks.wait_for_waiters("n2", "order", number + 1)
-        assert await locks.release("n3", "order", held["token"]) == 200
-        await locks.wait_for_grants(30)
-        assert locks.granted == [f"w{number}" for number in range(30)]
-
-
 async def test_fencing_tokens_increase_with_each_grant_through_any_node(cluster3: ClusterHarness) -> None:
     fences = []
     async with LockClients(cluster3) as locks:

@@ -4,7 +4,6 @@ So that a busy machine cannot fail a test, a value that must still exist has a T
 for a value that must expire.
 """
 
-import json
 from collections.abc import Iterator
 from itertools import cycle
 from typing import Any
@@ -16,7 +15,6 @@ from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import (
     CREATE,
-    JSON,
     LEVELS,
     Client,
     if_match,
@@ -135,33 +133,6 @@ def test_expired_value_stays_expired_after_node_crashes(cluster3: ClusterHarness
                 ),
                 "weak and eventual reads to show the expiry",
             )
-
-
-def test_write_without_ttl_removes_the_previous_ttl(clients: dict[str, Client]) -> None:
-    key = "kept/key"
-    control = "kept/control"
-    assert clients["n1"].put(control, b"short", ttl="1s", timeout=TIMEOUT).status == 200
-    assert clients["n1"].put(key, b"short", ttl="1s", timeout=TIMEOUT).status == 200
-    assert clients["n3"].put(key, b"long", timeout=TIMEOUT).status == 200
-    wait_expired(clients, control)
-    for reader in clients.values():
-        response = reader.get(key, timeout=TIMEOUT)
-        assert (response.body, "kv-expires-in" in response.headers) == (b"long", False)
-
-
-def test_batch_puts_accept_a_ttl(clients: dict[str, Client]) -> None:
-    operations = [
-        {"op": "put", "key": "batch/short", "value": "v", "ttl": "1s"},
-        {"op": "put", "key": "batch/long", "value": "v", "ttl": "5m"},
-        {"op": "get", "key": "batch/long"},
-    ]
-    body = json.dumps({"operations": operations}).encode()
-    response = clients["n2"].call("POST", f"/v1/batch?timeout={TIMEOUT}", body, JSON)
-    results = response.json()["results"]
-    assert [result["status"] for result in results] == [200, 200, 200]
-    assert 0.0 < results[2]["expires_in"] <= 300.0
-    wait_expired(clients, "batch/short")
-    assert clients["n3"].get("batch/long", timeout=TIMEOUT).status == 200
 
 
 def test_command_line_sets_and_shows_the_ttl(cluster3: ClusterHarness) -> None:

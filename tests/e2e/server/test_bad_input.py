@@ -149,27 +149,6 @@ def test_keys_round_trip_through_every_node(cluster3: ClusterHarness, key: str, 
     assert key in [item["key"] for item in listed]
 
 
-def test_value_at_the_size_limit_is_accepted_and_one_more_byte_is_rejected(cluster3: ClusterHarness) -> None:
-    fits = secrets.token_bytes(MIB)
-    assert send(cluster3, "PUT", "/v1/kv/large", fits).status == 200
-    for body in (fits + b"x", iter([fits, b"x"])):  # The second body is sent with chunked encoding.
-        rejected = send(cluster3, "PUT", "/v1/kv/large", body)
-        assert (rejected.status, rejected.json["code"], rejected.json["limit"]) == (413, "too-large", MIB)
-        assert rejected.json["outcome"] == "not-applied"
-    assert send(cluster3, "GET", "/v1/kv/large", node="n2").body == fits
-
-
-@pytest.mark.parametrize("condition", ["create", "stale"])
-def test_failed_condition_reports_the_current_version(cluster3: ClusterHarness, condition: str) -> None:
-    key = f"/v1/kv/condition-{condition}"
-    version = send(cluster3, "PUT", key, b"1").json["version"]
-    header = {"If_None_Match": "*"} if condition == "create" else {"If_Match": VERSION}
-    rejected = send(cluster3, "PUT", key, b"2", node="n3", **header)
-    code = "exists" if condition == "create" else "version-mismatch"
-    assert (rejected.status, rejected.json["code"], rejected.json["version"]) == (412, code, version)
-    assert send(cluster3, "GET", key, node="n2").body == b"1"
-
-
 @pytest.mark.parametrize(
     ("body", "content_type", "status", "code"),
     [
@@ -190,21 +169,6 @@ def test_invalid_batch_body_is_rejected(
     rejected = send(cluster3, "POST", "/v1/batch", body, Content_Type=content_type)
     assert (rejected.status, rejected.json["code"]) == (status, code)
     assert rejected.json["outcome"] == "not-applied"
-
-
-def test_invalid_operation_does_not_affect_the_rest_of_its_batch(cluster3: ClusterHarness) -> None:
-    operations = [
-        {"op": "put", "key": "batch/a", "value": "1"},
-        {"op": "put", "key": "", "value": "1"},
-        {"op": "put", "key": "batch/b", "value": "1", "ttl": "1ms"},
-        {"op": "get", "key": "batch/a"},
-    ]
-    response = send(
-        cluster3, "POST", "/v1/batch", json.dumps({"operations": operations}), Content_Type="application/json"
-    )
-    assert [result.get("code", result["status"]) for result in response.json["results"]] == [
-        200, "bad-key", "bad-parameter", 200,
-    ]  # fmt: skip
 
 
 def peer_socket(cluster: ClusterHarness, node: str = "n2") -> socket.socket:

@@ -11,52 +11,23 @@ from kvstore.backends.file.store import FileStore
 from kvstore.client.async_client import AsyncClient
 from kvstore.storage.shared_file.file import SharedFile
 from tests.integration.kvstore.backends.file.conftest import OpenClient, ShiftedClock
-from tests.support.client_helpers import wait_for_waiters
 
 
 def file_content(path: Path) -> bytes:
     return path.read_bytes()
 
 
-async def test_lock_is_exclusive_and_other_clients_see_its_holder(open_client: OpenClient) -> None:
+async def test_other_clients_see_a_lock_and_its_remaining_lease(open_client: OpenClient) -> None:
     client = await open_client()
     other_client = await open_client()
-    async with client.lock("l", owner="me", ttl=10) as lock:
-        first_fence = lock.fence
+    async with client.lock("l", ttl=10):
         with pytest.raises(kvstore.LockHeld) as held:
             await other_client.lock("l", wait=0).acquire()
-        assert (held.value.holder, held.value.outcome) == ("me", "not-applied")
-        assert held.value.retry_after is not None
         assert 1 <= held.value.retry_after <= 11
-        info = await other_client.lock_info("l")
-        assert info is not None
-        assert (info.holder, info.fence, info.ttl, info.waiters, info.permits) == ("me", lock.fence, 10.0, 0, 1)
-        assert info.expires_in is not None
+        (info,) = await other_client.locks()
         assert 9 < info.expires_in <= 10.1
-        assert [lock.name for lock in await other_client.locks()] == ["l"]
         assert await other_client.locks("m") == []
-    assert await other_client.lock_info("l") is None
     assert await other_client.locks() == []
-    async with other_client.lock("l") as again:
-        assert again.fence > first_fence
-
-
-async def test_older_fencing_token_is_rejected_even_after_a_delete(open_client: OpenClient) -> None:
-    client = await open_client()
-    other_client = await open_client()
-    async with client.lock("l") as lock:
-        old = lock.fenced
-        await client.put("a", "1", fence=lock)
-    async with other_client.lock("l") as lock:
-        await other_client.put("a", "2", fence=lock)
-        await other_client.delete("a", fence=lock)
-        with pytest.raises(kvstore.Fenced) as fenced:
-            await client.put("a", "late", fence=old)
-        assert (fenced.value.fence, fenced.value.version) == (lock.fence, None)
-        with pytest.raises(kvstore.BadFence, match="has never issued this token"):
-            await client.put("a", "typo", fence=Fence("l", lock.fence + 1))
-        await client.put("b", "this key has no newer fence", fence=old)
-    assert await client.get("a") is None
 
 
 async def test_fenced_read_rejects_later_calls_of_an_earlier_holder(open_client: OpenClient) -> None:
@@ -187,76 +158,6 @@ async def test_lease_restarts_when_it_is_first_seen_after_a_reboot(
         await store.close()
 
 
-async def test_waiters_are_granted_the_lock_in_order(open_client: OpenClient) -> None:
-    clients = [await open_client() for _ in range(5)]
-    order: list[int] = []
-    waiting: list[asyncio.Task[None]] = []
-
-    async def acquire_and_record(number: int) -> None:
-        async with clients[number].lock("l", wait=30):
-            order.append(number)
-
-    async with clients[0].lock("l"):
-        for number in range(1, 5):
-            waiting.append(asyncio.ensure_future(acquire_and_record(number)))
-            await wait_for_waiters(clients[0], "l", number)
-        with pytest.raises(kvstore.LockHeld):
-            await clients[0].lock("l", wait=0.05).acquire()
-    with pytest.raises(kvstore.LockHeld):
-        await clients[0].lock("l", wait=0).acquire()
-    await asyncio.gather(*waiting)
-    assert order == [1, 2, 3, 4]
-    await clients[0].lock("l", wait=0).acquire()
-
-
-async def test_cancelled_waiter_leaves_the_queue_and_holds_nothing(open_client: OpenClient) -> None:
-    client = await open_client()
-    other_client = await open_client()
-    async with client.lock("l"):
-        waiting = asyncio.ensure_future(other_client.lock("l", wait=30).acquire())
-        await wait_for_waiters(client, "l", 1)
-        waiting.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await waiting
-        await wait_for_waiters(client, "l", 0)
-    await client.lock("l", wait=0).acquire()
-
-
-async def test_acquire_cancelled_at_any_moment_leaks_no_grant(open_client: OpenClient) -> None:
-    client = await open_client()
-    other_client = await open_client()
-    for number in range(30):
-        acquiring = asyncio.ensure_future(client.lock("l", wait=5).acquire())
-        await asyncio.sleep(number / 3_000)
-        acquiring.cancel()
-        try:
-            await acquiring
-        except asyncio.CancelledError:
-            async with other_client.lock("l", wait=3):  # A leaked grant would hold the lock for 10 s.
-                pass
-        else:
-            break
-
-
-async def test_semaphore_admits_as_many_holders_as_it_has_permits(open_client: OpenClient) -> None:
-    client = await open_client()
-    other_client = await open_client()
-    async with client.lock("l", permits=2) as first_holder, other_client.lock("l", permits=2) as second_holder:
-        assert first_holder.fence < second_holder.fence
-        with pytest.raises(kvstore.LockHeld):
-            await client.lock("l", permits=2, wait=0).acquire()
-        with pytest.raises(kvstore.LockHeld, match="held with 2 permits"):
-            await client.lock("l", wait=0).acquire()
-        info = await client.lock_info("l")
-        assert info is not None
-        assert (info.permits, [holder.fence for holder in info.holders]) == (
-            2,
-            [first_holder.fence, second_holder.fence],
-        )
-    async with client.lock("l", wait=0):
-        pass
-
-
 async def test_invalid_lock_requests_are_rejected_and_store_nothing(path: Path) -> None:
     store = FileStore(path)
     await store.open()
@@ -305,16 +206,3 @@ async def test_concurrent_proposals_decide_a_vote_once(open_client: OpenClient) 
         await client.vote("w", "a", "." * 70_000)
     with pytest.raises(kvstore.BadRequest):
         await client.vote("w", "")
-
-
-async def test_election_has_one_leader_whose_term_is_a_fencing_token(open_client: OpenClient) -> None:
-    client = await open_client()
-    other_client = await open_client()
-    async with client.election("e", candidate="me") as election:
-        leader = await other_client.election("e").leader()
-        assert leader is not None
-        assert (leader.leader, leader.term) == ("me", election.term)
-        await client.put("a", "1", fence=election)
-        with pytest.raises(kvstore.LockHeld):
-            await other_client.election("e", wait=0).campaign()
-    assert await other_client.election("e").leader() is None

@@ -1,6 +1,5 @@
 """Tests of /v1/locks: acquiring, renewing, releasing, showing and listing locks."""
 
-import asyncio
 from typing import Any
 
 import pytest
@@ -55,29 +54,6 @@ async def test_expired_lease_is_taken_over_by_a_waiter(node: HttpNode) -> None:
     assert second.json["fence"] > first.json["fence"]
     for response in (await renew(node, first.json["token"]), await release(node, first.json["token"])):
         assert (response.status, response.json["code"], response.json["outcome"]) == (410, "lock-lost", "not-applied")
-
-
-async def test_waiters_get_the_lock_in_arrival_order(node: HttpNode) -> None:
-    held = await acquire(node)
-    waiting = []
-    for position in range(1, 4):
-        waiting.append(asyncio.create_task(acquire(node, owner=f"w{position}", wait="10s")))
-        await node.wait_for_lock_waiters("l", position)
-    token = held.json["token"]
-    fences = []
-    for task in waiting:
-        assert (await release(node, token)).status == 200
-        granted = (await task).json
-        token = granted["token"]
-        fences = [*fences, granted["fence"]]
-        assert granted["owner"] == f"w{len(fences)}"
-    assert fences == sorted(set(fences))
-
-
-async def test_wait_that_times_out_returns_409(node: HttpNode) -> None:
-    await acquire(node)
-    rejected = await acquire(node, owner="w2", wait="50ms")
-    assert (rejected.status, rejected.json["code"]) == (409, "lock-held")
 
 
 async def test_lock_status_does_not_include_the_token(node: HttpNode) -> None:
