@@ -234,12 +234,11 @@ groups:
         expr: >-
           increase(kvstore_dropped_changes_total[10m]) > 0
           unless increase(kvstore_dropped_changes_total[10m]) <= increase(kvstore_short_lived_changes_total[10m])
-          or (kvstore_dropped_changes_total - kvstore_short_lived_changes_total or kvstore_dropped_changes_total) > 0
+          or kvstore_dropped_changes_total - kvstore_short_lived_changes_total > 0
           unless (
-            (kvstore_dropped_changes_total - kvstore_short_lived_changes_total or kvstore_dropped_changes_total) == (
+            kvstore_dropped_changes_total - kvstore_short_lived_changes_total == (
               last_over_time(kvstore_dropped_changes_total[1d] offset 10m)
               - last_over_time(kvstore_short_lived_changes_total[1d] offset 10m)
-              or last_over_time(kvstore_dropped_changes_total[1d] offset 10m)
             )
             unless process_start_time_seconds != last_over_time(process_start_time_seconds[1d] offset 10m)
           )

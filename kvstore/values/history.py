@@ -88,8 +88,7 @@ class HistoryGap(msgspec.Struct, frozen=True):
     """Why changes may be missing.
 
     With "off", history was off for some or all keys with the prefix. With "trimmed", entries have exceeded the limits
-    of a policy, and with "erased", someone has erased them. With "older-release", the node does not report gaps, so
-    nothing is known about them. Later releases may add reasons.
+    of a policy, and with "erased", someone has erased them. Later releases may add reasons.
     """
     key: str
     """The key or the prefix whose changes may be missing."""

@@ -10,7 +10,7 @@ rises, so copies of a session still merge entry by entry.
 
 A listing must know which keys to look for, so the encoded session also has as many key names as fit, newest first. They
 are encrypted, and split over leading entries that repeat the digest of the first real entry. Of equal digests the last
-one counts, so the previous release reads the same versions and drops the names.
+one counts, so the names do not change the versions that a reader finds.
 """
 
 import struct

@@ -49,7 +49,7 @@ class HttpHistory:
 
     async def changes(self, prefix: str, since_ms: int, after: str | None) -> ChangesPage:
         query = _page_query(prefix, after) | {"since": rfc3339(since_ms)}
-        return await self._send("GET", CHANGES, query, lambda body: _changes_page_of(prefix, body))
+        return await self._send("GET", CHANGES, query, _changes_page_of)
 
     async def erase_prefix(self, prefix: str, after: str | None) -> tuple[int, str | None]:
         return await self._send(
@@ -138,10 +138,8 @@ def _restorable_of(key: str, body: Mapping[str, Any]) -> Restorable | None:
     return entries[0].value, convert(body["rollback"], Restoration)
 
 
-def _changes_page_of(prefix: str, body: Mapping[str, Any]) -> ChangesPage:
-    gaps = [values.HistoryGap("older-release", prefix, True, None)]
-    if "gaps" in body:
-        gaps = convert(body["gaps"], list[values.HistoryGap])
+def _changes_page_of(body: Mapping[str, Any]) -> ChangesPage:
+    gaps = convert(body["gaps"], list[values.HistoryGap])
     return [*gaps, *convert(body["changes"], list[values.HistoryChange])], body.get("next")
 
 

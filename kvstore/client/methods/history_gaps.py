@@ -13,7 +13,6 @@ _CAUSES = {
     "off": "history was off for some or all of these keys",
     "trimmed": "older entries were trimmed under the limits of a policy",
     "erased": "the history was erased",
-    "older-release": "the node runs an older release, which does not report gaps",
 }
 
 log = logging.getLogger("kvstore.client")

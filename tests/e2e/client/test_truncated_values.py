@@ -88,9 +88,9 @@ def test_truncated_value_is_read_again(node, authority, get, ending, kept_bytes)
         assert get(url) == VALUE
 
 
-def test_value_of_an_older_node_counts_only_after_the_tls_closure_alert(node, authority, get):
-    older = {"Content-Length", "KV-Value-Length"}
-    with closing_proxy(node, authority, "tls alert", older, len(VALUE)) as url:
+def test_value_without_length_headers_counts_only_after_the_tls_closure_alert(node, authority, get):
+    lengths = {"Content-Length", "KV-Value-Length"}
+    with closing_proxy(node, authority, "tls alert", lengths, len(VALUE)) as url:
         assert get(url) == VALUE
-    with closing_proxy(node, authority, "tls without alert", older, 3) as url, pytest.raises(kvstore.ReadFailed):
+    with closing_proxy(node, authority, "tls without alert", lengths, 3) as url, pytest.raises(kvstore.ReadFailed):
         get(url, timeout=1)

@@ -1,4 +1,4 @@
-"""Tests policy changes on real nodes, of which one is paused, down or of an older release."""
+"""Tests policy changes on real nodes, of which one is paused."""
 
 from contextlib import closing
 from http.client import HTTPConnection

@@ -123,7 +123,6 @@ def test_alerts_on_rare_events_begin_and_end_in_time(tmp_path: Path) -> None:
         ("OldSecretInUse", {uses: "0+1x55 55x99"}, [], range(0, 150, 5)),  # a rollout within the hour
         ("OldSecretInUse", {uses: "0+1x90 stale"}, [75], [95]),  # the grace period ends
         ("ChangesDropped", {dropped: "_x20 3x40", harmless: "_x20 0x40"}, [25], [35]),  # before the first scrape
-        ("ChangesDropped", {dropped: "_x20 3x40"}, [25], [35]),  # an older node
         ("ChangesDropped", {dropped: "_x20 3x40", harmless: "_x20 3x40"}, [], [25]),
         ("ChangesDropped", {dropped: "3x60", harmless: "0x60", started: "1x29 1800x30"}, [35], [25, 45]),  # a restart
         ("ChangesDropped", {dropped: "3x19 _x30 4x20", harmless: "0x19 _x30 0x20"}, [55], [65]),  # while cut off

@@ -96,7 +96,7 @@ def note_response(session: SessionVersions, keys: Sequence[str], response: NodeR
     """
     if HEADER in response.headers:
         _merge_response(session, response)
-        for key in keys:  # The header of an estimate has no names, and neither has that of the previous release.
+        for key in keys:  # The header of an estimate has no names.
             if session.version_of(key.encode()) or session.waiting_change(key.encode()):
                 session.note_name(key.encode())
     else:

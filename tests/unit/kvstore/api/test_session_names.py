@@ -1,7 +1,5 @@
-"""An encoded session has as many encrypted key names as fit, and the previous release still reads its versions."""
+"""An encoded session has as many encrypted key names as fit beside all its versions."""
 
-import struct
-from base64 import urlsafe_b64decode
 from hashlib import sha256
 
 import pytest
@@ -18,10 +16,6 @@ def opened(text: str = NEW, encryption_key: bytes = ENCRYPTION_KEY) -> SessionVe
     return session
 
 
-def entries_as_0_6_0_reads_them(session: SessionVersions) -> dict[bytes, int]:
-    return dict(struct.iter_unpack(">6sQ", urlsafe_b64decode(str(session).removeprefix("v1.") + "==")))
-
-
 @pytest.mark.parametrize(("count", "has_all_names"), [(1, True), (15, True), (60, False), (KEYS_MAX, False)])
 def test_newest_names_fit_beside_all_versions(count: int, has_all_names: bool) -> None:
     session, keys = opened(), [sha256(b"%d" % number).hexdigest().encode() for number in range(count)]
@@ -30,7 +24,7 @@ def test_newest_names_fit_beside_all_versions(count: int, has_all_names: bool) -
     decoded = opened(str(session))
     named = decoded.named_keys()
     assert len(str(session)) <= 2_400
-    assert sorted(entries_as_0_6_0_reads_them(session).values()) == [*range(VERSION, VERSION + count)]
+    assert [*map(decoded.version_of, keys)] == [*range(VERSION, VERSION + count)]
     assert named == sorted(keys[count - len(named) :])
     assert (len(named) == count) is has_all_names
     assert decoded.unnamed(VERSION * 3 // 2) == ([*range(VERSION, VERSION + count - len(named))], [])

@@ -12,7 +12,6 @@ const GAP_CAUSES = {
   off: "history was off for some or all of them",
   trimmed: "older entries were trimmed under the limits of a policy",
   erased: "the history was erased",
-  "older-release": "the node runs an older release, which does not report gaps",
 };
 const PERIODS_MS = { "Any time": 0, "Last 10 minutes": 600_000, "Last hour": 3_600_000, "Last 24 hours": 86_400_000 };
 
@@ -39,8 +38,7 @@ export function recentChanges(prefix, folder) {
       for (let pages = 0; pages < PAGES_PER_STEP && list.next !== undefined && list === current; pages++) {
         const page = await get("/v1/changes", { ...list.query, ...(list.next && { after: list.next }) });
         list.changes = list.changes.concat(page.changes);
-        const gaps = page.gaps ?? [{ reason: "older-release", key: prefix, is_prefix: true, until: null }];
-        for (const gap of gaps) list.gaps.set(JSON.stringify([gap.reason, gap.key, gap.is_prefix]), gap);
+        for (const gap of page.gaps) list.gaps.set(JSON.stringify([gap.reason, gap.key, gap.is_prefix]), gap);
         list.next = page.next;
         reveal();
       }

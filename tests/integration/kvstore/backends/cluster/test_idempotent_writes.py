@@ -22,13 +22,13 @@ from tests.support.scripted_node import (
     serve_nodes,
 )
 
-KEY_UNSUPPORTED = problem(400, "bad-parameter", parameter="idempotency")
-"""The response of an older node, which does not support idempotency keys."""
+KEY_REJECTED = problem(400, "bad-parameter", parameter="idempotency")
+"""The response of a node that rejects the idempotency key, for example because it cannot store its record."""
 
 
 @pytest.mark.parametrize("action", [Disconnect(), UNKNOWN], ids=case_id)
 async def test_write_is_retried_with_the_same_key_until_its_outcome_is_known(action: Action) -> None:
-    node = ScriptedNode(action, KEY_UNSUPPORTED, UNAVAILABLE, WRITTEN)
+    node = ScriptedNode(action, KEY_REJECTED, UNAVAILABLE, WRITTEN)
     async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=30) as client:
         await client.put("k", "v", ttl=60)
     sent = {
@@ -76,11 +76,11 @@ async def test_rejected_retry_leaves_the_outcome_unknown(rejection: Action) -> N
     assert caught.value.idempotency_key == node.requests[0].headers["Idempotency-Key"]
 
 
-async def test_node_without_idempotency_support_gets_each_write_once_without_a_key(
+async def test_node_that_rejects_generated_keys_gets_each_write_once_without_a_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(keyless_writes, "KEYLESS_S", 600)
-    node = ScriptedNode(KEY_UNSUPPORTED, WRITTEN, Disconnect(), KEY_UNSUPPORTED)
+    node = ScriptedNode(KEY_REJECTED, WRITTEN, Disconnect(), KEY_REJECTED)
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         await client.put("k", "v")
         with pytest.raises(kvstore.OutcomeUnknown) as caught:
@@ -106,8 +106,8 @@ async def test_permanently_unknown_outcome_is_not_retried(last: Action) -> None:
     assert (len(node.requests), caught.value.idempotency_key) == (2, None)
 
 
-async def test_batch_with_the_callers_key_is_sent_to_an_older_node_only_once() -> None:
-    node = ScriptedNode(KEY_UNSUPPORTED, Disconnect())
+async def test_batch_is_sent_only_once_more_after_the_callers_key_is_rejected() -> None:
+    node = ScriptedNode(KEY_REJECTED, Disconnect())
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         with pytest.raises(kvstore.OutcomeUnknown):
             await client.batch([kvstore.Delete("k")], idempotency_key="mine")
