@@ -116,6 +116,15 @@ def _batch(workload: BenchWorkload, first: int, count: int) -> bytes:
     return _post(f"/v1/batch?consistency={workload.level}", {"operations": operations}, workload.headers)
 
 
+def transaction(workload: BenchWorkload, number: int) -> Script:
+    """Yield transactions that each put two random keys. They have no idempotency key."""
+    rng = Random(number)
+    value = "x" * workload.value_bytes
+    while True:
+        keys = map(workload.key, rng.sample(range(workload.keys), 2))
+        yield _post("/v1/txn", {"operations": [{"op": "put", "key": key, "value": value} for key in keys]})
+
+
 def lock(workload: BenchWorkload, number: int) -> Script:
     """Yield requests that acquire and release a lock. Clients share locks if there are more clients than keys."""
     path = f"/v1/locks/bench-{workload.run}-{number % workload.keys}"

@@ -9,29 +9,42 @@ because some of the patches make it unsafe in a crash or a listing.
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from unittest.mock import patch
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.transport.pipeline import Pipeline
+from kvstore.backends.file.store import FileStore
 from kvstore.cli.main import main
+from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.driver import OnOutcome
+from kvstore.cluster.coordination.forwarding import forwarder
 from kvstore.cluster.coordination.reading.range_reader import RangeReader
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.writing import primary
 from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.primary import Primary
+from kvstore.cluster.locks import proxy as lock_proxy
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.requests import WriteRequest
 from kvstore.cluster.protocol.messages.replication import Accept
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
 from kvstore.cluster.replica.filters.key_filter import KeyFilter
 from kvstore.cluster.transactions import service as transaction_service
-from kvstore.cluster.write_path.batch import PendingWrite
+from kvstore.cluster.transactions.first_ballots import FirstBallots
+from kvstore.cluster.transactions.steps import StepRunner
+from kvstore.cluster.write_path.batch import PendingWrite, report_single
+from kvstore.server.http.admission.rejection_delay import RejectionDelay
 from kvstore.server.http.connections import listener
+from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.journals import flusher, state_journal
 from kvstore.storage.sqlite.journals.state_journal import StateJournal
+from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
 from kvstore.storage.sqlite.ranges.summary_cache import Interval, SummaryCache
 from kvstore.storage.sqlite.writing import writer
 
@@ -83,6 +96,10 @@ def _accept_first_write_only(
     return write, self._prepared_accept(write.key, write.change, prepared, self.context.ballots.next_ballot())
 
 
+def _begin_write_alone(self: Coordinator, request: WriteRequest, on_outcome: OnOutcome) -> None:
+    self.begin_writes((request,), request.timeout_s, partial(report_single, on_outcome))
+
+
 PATCHES: dict[str, list[tuple[object, str, object]]] = {
     CONTROL: [],
     "header-cache": [(listener, "HeaderCache", _return_none)],
@@ -107,6 +124,14 @@ PATCHES: dict[str, list[tuple[object, str, object]]] = {
     "skipped-prepares": [(FastPathRules, "may_skip_prepare", _return_false)],
     "shared-prepares": [(primary, "is_plain_put", _return_false)],
     "comparing-prepares": [(FastPathRules, "may_share_prepare", _return_false)],
+    "shared-batches": [(Coordinator, "begin_write", _begin_write_alone)],
+    "transaction-groups": [(transaction_service.TransactionService, "_may_join_group", _return_false)],
+    "first-ballots": [(FirstBallots, "claim", lambda *_: NONE)],
+    "joint-confirmation": [(StepRunner, "check_locally", _return_none)],
+    "early-replies": [(forwarder, "choose_witness", _return_none), (lock_proxy, "choose_witness", _return_none)],
+    "range-preparation": [(SummaryPreparer, "note", _return_none)],
+    "direct-reads": [(FileStore, "read_direct", lambda *_, **__: UNSET)],
+    "rejection-delay": [(RejectionDelay, "on_rejection", lambda *_: 0.0)],
 }
 """For each optimisation, the (class or module, attribute, replacement) triples that turn it off."""
 

@@ -5,7 +5,7 @@ Both stores have their default settings. kvstore's nodes also have zones and acc
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -34,10 +34,13 @@ class Deployment:
     system: MeasuredSystem
     connect: Callable[[int, bool], AbstractAsyncContextManager[Calls]]
     """Connects a client at a site. If the second argument is True, a kvstore client also knows the remote nodes."""
+    token: str | None = None
+    """The access token of kvstore's clients."""
 
 
 @contextmanager
-def kvstore_sites(rtt_ms: float) -> Iterator[Deployment]:
+def kvstore_sites(rtt_ms: float, script: Sequence[str] = ()) -> Iterator[Deployment]:
+    """Start the nodes. `script` has the same meaning as in fresh_cluster()."""
     layout, claim = free_layout(len(SITES))
     layout = replace(layout, zones=tuple(f"site{site}" for site in SITES))
     listen_ports = [layout.base_port + PROXIED_PORT_OFFSET + site for site in SITES]
@@ -55,7 +58,7 @@ def kvstore_sites(rtt_ms: float) -> Iterator[Deployment]:
             name: {"root_token_file": root.token_file, "peer_listen": f"{HOST}:{port}"}
             for name, port in zip(layout.names(), listen_ports, strict=True)
         }
-        cluster = LoadCluster(layout, Path(directory), runner, settings.__getitem__)
+        cluster = LoadCluster(layout, Path(directory), runner, settings.__getitem__, script)
         urls = list(cluster.urls.values())
         try:
             cluster.run(cluster.start())
@@ -69,7 +72,7 @@ def kvstore_sites(rtt_ms: float) -> Iterator[Deployment]:
                     yield kvstore_calls(client)
 
             time.sleep(SETTLE_S)
-            yield Deployment(kvstore_system(cluster), connect)
+            yield Deployment(kvstore_system(cluster), connect, token)
         finally:
             for name in cluster.names:  # A paused node would not react to SIGTERM.
                 cluster.run(cluster.kill(name))
