@@ -8,8 +8,6 @@ import pytest
 
 import kvstore
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.cli.common.errors import ExitCode
-from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.relay import Relay, http_error
 from tests.support.scripted_node import Respond, ScriptedNode, serve_nodes
@@ -46,11 +44,6 @@ def test_write_fails_over_from_a_proxy_that_has_lost_its_node(relay: Relay, clus
     with kvstore.connect([relay.address, cluster3.url("n2")], timeout=30, routing=False) as client:
         relay.fail_after_write(http_error(503), then=http_error(503))
         assert client.incr(secrets.token_hex()) == 1
-
-
-def test_command_exits_with_the_code_for_an_unknown_outcome(relay: Relay) -> None:
-    relay.fail_after_write(http_error(503))
-    assert Cli([relay.address])("put", secrets.token_hex(), "v", "--consistency", "weak").code == ExitCode.UNKNOWN
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,7 @@
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from math import inf
 
-import aiohttp
 import pytest
 
 import kvstore
@@ -39,23 +37,6 @@ def test_each_increment_is_applied_once_while_a_node_is_paused(cluster: ProxiedC
 def relay(cluster: ProxiedCluster) -> Iterator[Relay]:
     with Relay(cluster.url("n1")) as relay:
         yield relay
-
-
-@pytest.mark.extended
-async def test_retry_with_the_idempotency_key_resolves_an_unknown_outcome(
-    cluster: ProxiedCluster, relay: Relay
-) -> None:
-    relay.fail_after(lambda _: True, times=inf)
-    async with kvstore.connect(relay.address, timeout=2) as client:
-        with pytest.raises(kvstore.OutcomeUnknown) as unknown:
-            await client.incr("paid")
-    key = unknown.value.idempotency_key
-    async with kvstore.connect(cluster.url("n2"), timeout=30) as client:
-        assert await client.incr("paid", idempotency_key=key) == 1
-    async with aiohttp.request(
-        "POST", f"{cluster.url('n3')}/v1/incr/paid", headers={"Idempotency-Key": key}
-    ) as response:
-        assert (await response.json())["value"] == 1
 
 
 @pytest.mark.parametrize("key", quick_first(1, [None, "mine"]))

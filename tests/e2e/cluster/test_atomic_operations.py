@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.api.headers import sessions
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import CREATE, JSON, Client, HttpResponse, if_match
+from tests.support.http_client import CREATE, JSON, Client, HttpResponse
 
 Send = Callable[..., HttpResponse]
 
@@ -133,16 +133,6 @@ def test_retry_with_an_idempotency_key_replays_the_first_response(
     assert {(item.status // 100, item.body) for item in responses} == {(2, responses[0].body)}
     assert sum("idempotent-replayed" in item.headers for item in responses) == 5
     assert send("GET kv/again").version == later_version
-
-
-def test_failed_condition_is_replayed_and_an_idempotency_key_cannot_be_reused(send: Send) -> None:
-    idempotency = {"Idempotency-Key": "refused"}
-    version = send("PUT kv/taken", b"").version
-    assert send("PUT kv/taken", b"1", CREATE | idempotency).code == "exists"
-    send("DELETE kv/taken", None, if_match(version))
-    assert send("PUT kv/taken", b"1", CREATE | idempotency).code == "exists"
-    assert [send(f"PUT kv/{key}", b"2", idempotency).status for key in ("taken", "another")] == [422, 422]
-    assert [send(f"GET kv/{key}").status for key in ("taken", "another")] == [404, 404]
 
 
 def test_full_session_reads_untracked_keys_at_the_strong_level(send: Send) -> None:

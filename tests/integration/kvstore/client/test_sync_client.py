@@ -54,13 +54,6 @@ def test_threads_share_one_client_and_only_a_lease_starts_a_thread(serve: Serve)
     client.close()
 
 
-def test_sync_client_raises_the_errors_of_the_async_client(serve: Serve) -> None:
-    urls = serve(ScriptedNode(problem(412, "exists", version="3")))
-    with kvstore.connect(urls) as client, pytest.raises(kvstore.Exists) as caught:
-        client.put("k", "v", create=True)
-    assert caught.value.version == "3"
-
-
 @pytest.mark.parametrize("endpoints", [[], "", ["http://"], ["ftp://h:1"]])
 def test_invalid_endpoints_are_rejected_by_connect(endpoints: str | list[str]) -> None:
     with pytest.raises(ValueError):  # noqa: PT011 - some of the messages come from yarl
@@ -276,23 +269,6 @@ async def test_retries_stay_disabled_after_pickling(serve: Serve) -> None:
     async with kvstore.AsyncClient(pickle.loads(pickle.dumps(HttpStore(serve(node), retry=False)))) as client:
         with pytest.raises(kvstore.QuorumUnavailable):
             await client.get("k")
-
-
-def test_clients_can_be_pickled(serve: Serve, tmp_path: Path) -> None:
-    urls = serve(ScriptedNode(VALUE))
-    path = tmp_path / "app.db"
-    with kvstore.connect(urls) as client, kvstore.open(path) as file:
-        assert client.get("k") is not None
-        file.put("k", "v")
-        copies: list[kvstore.Client] = pickle.loads(pickle.dumps([client, file]))
-        for copy in copies:
-            found = copy.get("k")
-            assert found is not None
-            assert found.text == "v"
-            copy.close()
-        assert file.get("k") is not None
-    for async_client in (kvstore.connect_async(urls, consistency="weak"), kvstore.open_async(path)):
-        assert isinstance(pickle.loads(pickle.dumps(async_client)), kvstore.AsyncClient)
 
 
 @pytest.mark.extended

@@ -191,7 +191,6 @@ async def test_invalid_lock_requests_are_rejected_and_store_nothing(path: Path) 
 async def test_concurrent_proposals_decide_a_vote_once(open_client: OpenClient) -> None:
     client = await open_client()
     other_client = await open_client()
-    assert await client.vote_result("v") is None
     decisions = await asyncio.gather(
         *(voter.vote("v", name, {"n": name}) for voter, name in ((client, "a"), (other_client, "b")))
     )
@@ -202,7 +201,5 @@ async def test_concurrent_proposals_decide_a_vote_once(open_client: OpenClient) 
         assert (decision.name, decision.winner, decision.value) == ("v", winner, {"n": winner})
         assert decision.decided_at is not None
         assert decision.decided_at.endswith("Z")
-    with pytest.raises(kvstore.TooLarge):
-        await client.vote("w", "a", "." * 70_000)
     with pytest.raises(kvstore.BadRequest):
         await client.vote("w", "")

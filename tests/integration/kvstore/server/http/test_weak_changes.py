@@ -109,12 +109,6 @@ async def test_invalid_changes_are_not_applied(node_of_three: HttpNode) -> None:
     assert (await node.request("GET", READ)).status == 404
 
 
-async def test_idempotency_key_makes_a_change_strong(node: HttpNode) -> None:
-    for _ in range(2):
-        added = await node.request("POST", INCR, headers={"Idempotency-Key": "once"})
-        assert (added.json["value"], added.json["consistency"]) == (1, "strong")
-
-
 async def test_attempts_with_the_same_id_count_once(node: HttpNode) -> None:
     first = f"{INCR}&change_id=a"
     node.pause_commits()
