@@ -8,7 +8,7 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: run help docs test test-all lint lint-python lint-javascript lint-go docker-test \
+.PHONY: run help docs test test-all test-protocol lint lint-python lint-javascript lint-go docker-test \
   production-test kubernetes-test django-test description reference http-reference python-reference \
   operator-references \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
@@ -28,6 +28,8 @@ Use kvstore:
 
 Change kvstore:
   make test       Run the tests that CI runs, in a few minutes.
+  make test-protocol
+                  Run the tests that guard the path of a write.
   make lint       Run the linters and the type checker.
   make reference  Regenerate the HTTP and Python references.
   make clean      Delete the virtual environment, the caches and all build output.
@@ -61,7 +63,11 @@ test: $(VENV)/.develops
 # After an interruption, this continues if the code is unchanged. ONLY and MINUTES work as for the campaign.
 test-all: export TMPDIR ?= /tmp
 test-all: $(VENV)/.develops $(VENV)/.documents rclone
-	@exec $(BIN)/python -m tests.campaign.all_tests $(MINUTES:%=--minutes %) $(ONLY:%=--only '%')
+	@exec $(BIN)/python -m tests.campaign.suites all $(MINUTES:%=--minutes %) $(ONLY:%=--only '%')
+
+# Runs the tests that guard the path of a write, in the same kind of steps.
+test-protocol: $(VENV)/.develops
+	@exec $(BIN)/python -m tests.campaign.suites protocol $(MINUTES:%=--minutes %) $(ONLY:%=--only '%')
 
 lint: lint-python lint-javascript lint-go
 

@@ -70,7 +70,7 @@ def open_results(checkout: Path) -> Iterator[Results]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise CampaignError("Another campaign or `make test-all` is running in this checkout.") from None
+            raise CampaignError("Another campaign or suite is running in this checkout.") from None
         shutil.rmtree(root / UNVERSIONED, ignore_errors=True)  # Without Git, nothing shows that the code is the same.
         others = [path for path in root.iterdir() if path.is_dir() and path != results.directory]
         for old in sorted(others, key=lambda path: path.stat().st_mtime, reverse=True)[REVISIONS_KEPT - 1 :]:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaign import all_tests
+from tests.campaign import suites, write_path
 from tests.campaign.results import DIRECTORY, REVISIONS_KEPT, open_results
 from tests.campaign.steps import all_steps
 from tests.support.cluster_harness import is_running, wait_until
@@ -177,7 +177,7 @@ def test_pattern_that_matches_no_step_is_refused(checkout):
 @pytest.mark.extended
 def test_second_campaign_in_one_checkout_is_refused(checkout):
     with open_results(checkout.path):
-        assert "Another campaign or `make test-all` is running" in checkout.run("a")[1]
+        assert "Another campaign or suite is running" in checkout.run("a")[1]
 
 
 def test_only_the_latest_revisions_are_kept(checkout):
@@ -209,7 +209,14 @@ def test_simulator_campaign_fails_instead_of_hanging_if_a_worker_dies():
 
 def test_steps_of_all_tests_have_distinct_names_and_cover_each_file_once():
     root = Path(__file__).parents[2]
-    steps = list(all_tests.all_steps(root))
+    steps = list(suites.all_steps(root))
     listed = [word for step in steps if not step.runs_alone for word in step.command.split() if word.endswith(".py")]
     assert sorted(listed) == sorted(str(path.relative_to(root)) for path in (root / "tests").rglob("test_*.py"))
     assert len({step.name for step in steps}) == len(steps)
+
+
+def test_every_pattern_of_the_write_path_matches_something():
+    root = Path(__file__).parents[2]
+    assert [start for start in write_path.SOURCE if not any(root.glob(f"{start}*"))] == []
+    patterns = write_path.OTHER_SIMULATOR_MUTANTS
+    assert [start for start in patterns if not any(name.startswith(start) for name in write_path.BY_NAME)] == []

@@ -1458,13 +1458,20 @@ def catch(mutant: Mutant, seeds_max: int = SEEDS_MAX) -> Caught | None:
     return None
 
 
-def main(names: list[str]) -> int:
-    """Run the named mutants, or all if `names` is empty. Return 1 if any was not caught."""
+def main(arguments: list[str]) -> int:
+    """Run the named mutants, or all if none is named. Return 1 if any was not caught.
+
+    With --and-unchanged, the seed that has caught a mutant must also pass without it. That fails if the product itself
+    has the mutant's fault.
+    """
+    names = [name for name in arguments if name != "--and-unchanged"]
     results: dict[str, Caught | None] = {}
     for mutant in [BY_NAME[name] for name in names] or MUTANTS:
         found = results[mutant.name] = catch(mutant)
         summary = f"seed {found.seeds - 1}, {found.seconds:.1f} s: {found.violation[:150]}" if found else "NOT CAUGHT"
         print(f"{mutant.name:32} {summary}", flush=True)
+        if found and "--and-unchanged" in arguments:
+            run_seed(found.seeds - 1, mutant.options, script=mutant.script)
     return 0 if all(results.values()) else 1
 
 

@@ -1,4 +1,4 @@
-"""Runs or continues all tests, in steps of a few minutes. The exit code is 1 if a step failed or has not run."""
+"""Runs or continues a suite of tests in short steps. The exit code is 1 if a step failed or has not run."""
 
 import argparse
 import asyncio
@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tests.campaign.results import CampaignError
 from tests.campaign.runner import Step, run_campaign
+from tests.campaign.write_path import write_path_steps
 
 JOBS = 2
 WORKERS = 2
@@ -36,13 +37,15 @@ def _step(part: str, files: tuple[Path, ...], options: str, *, runs_alone: bool 
 
 
 def main() -> int | str:
-    parser = argparse.ArgumentParser(prog="python -m tests.campaign.all_tests", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.campaign.suites", description=__doc__)
+    parser.add_argument("suite", choices=("all", "protocol"), help="all tests, or those of the write path")
     parser.add_argument("--minutes", type=float, default=720, help="time after which this run stops")
     parser.add_argument("--only", action="append", default=[], metavar="PATTERN", help="run only the matching steps")
     options = parser.parse_args()
     checkout = Path(__file__).parents[2]
+    steps = list(all_steps(checkout) if options.suite == "all" else write_path_steps())
     try:
-        return asyncio.run(run_campaign(checkout, list(all_steps(checkout)), JOBS, options.minutes, options.only))
+        return asyncio.run(run_campaign(checkout, steps, JOBS, options.minutes, options.only))
     except CampaignError as error:
         return str(error)
 
