@@ -2,5 +2,5 @@
 
 `python -m loadtests --help` lists the commands, and __main__.py names the module of each. The bench package has the
 throughput benchmarks, and the scale package has the costs of large clusters.
-backups.py, copies.py, edits.py, jobs.py, moves.py and watches.py each measure one feature on a fresh cluster.
+copies.py and watches.py each measure one feature on a fresh cluster.
 """

@@ -37,6 +37,8 @@ class StallLimit:
 
     async def pause_after(self, error: KvstoreError) -> bool:
         """Pause and return True if the job should go on. Return False for a lasting error, or if the job is stalled."""
+        if isinstance(error, OutcomeUnknown) and isinstance(error.__cause__, KvstoreError):
+            error = error.__cause__  # A retry was rejected, for example because the token has been revoked.
         if not isinstance(error, OUTAGES) or isinstance(error, (DiskFull, VersionLost)) or "is_lasting" in error.fields:
             return False
         pause_s = max(min(PAUSE_SHARE * self._timeout_s, PAUSE_S_MAX), retry_after_s(error))

@@ -1,5 +1,6 @@
 """What the namespaced runs of the specification cannot reach: odd names, several namespaces, closing and copies."""
 
+import annotationlib
 import asyncio
 import copy
 import gc
@@ -25,6 +26,10 @@ from tests.support.cluster_harness import wait_until
 ODD_NAMES = sorted(["..", "../x", "../../x", ".", "/", "/x", "%2e%2e/x", "..%2Fx", "?a#b", "\x01", "\U0010ffff"])
 
 
+def parameters_of(method):
+    return [*inspect.signature(method, annotation_format=annotationlib.Format.STRING).parameters]
+
+
 def keys_of(entries) -> list[str]:
     return [entry.key for entry in entries]
 
@@ -33,7 +38,7 @@ def keys_of(entries) -> list[str]:
 def test_wrapper_has_every_method_of_its_interface(interface, wrapper):
     for name, method in inspect.getmembers(interface, inspect.isfunction):
         if not name.startswith("_"):
-            assert [*inspect.signature(vars(wrapper)[name]).parameters] == [*inspect.signature(method).parameters]
+            assert parameters_of(vars(wrapper)[name]) == parameters_of(method)
 
 
 @pytest.mark.quick_on("file")
