@@ -168,11 +168,13 @@ WORKLOADS = {
         _uncached("batches of uncached keys, a node down", Runner.batch, callers=8, has_node_down=True)
     ],
     "comparing-prepares": [Workload("puts that create a key if it is absent", Runner.create, keys=0)],
-    "shared-batches": [Workload("puts over plain HTTP", script=scripts.put, callers=192)],
+    "shared-batches": [Workload("puts", Runner.put, callers=256)],
     # The Python client gives each transaction an idempotency key, which keeps it out of groups.
     "transaction-groups": [Workload("transactions of two keys over plain HTTP", script=scripts.transaction)],
-    "first-ballots": [replace(_TRANSACTIONS, callers=1), _TRANSACTIONS],
-    "joint-confirmation": [_at_sites("transactions of two keys, three sites", Runner.transact)],
+    "first-ballots": [Workload("transactions on two contended keys", Runner.transact, keys=2)],
+    "joint-confirmation": [
+        _at_sites("transactions of recently written keys, three sites", Runner.transact, keys=12, warm_up_rounds=5)
+    ],
     "early-replies": [_at_sites("puts, three sites", Runner.put)],
     "range-preparation": [
         Workload(
@@ -191,8 +193,8 @@ WORKLOADS = {
             script=scripts.put,
             callers=2_000,
             is_flood=True,
-            round_factor=5,  # A node observes a flood for up to a second before it delays its rejections.
-            warm_up_rounds=2,
+            round_factor=15,  # A node observes a flood for up to a second before it delays its rejections.
+            warm_up_rounds=1,
         )
     ],
 }
