@@ -82,7 +82,7 @@ def _start(stack: ExitStack, turned_off: str, workload: Workload) -> Started:
 def _measure(name: str, workload: Workload, rounds: int, seconds: float) -> Rates:
     with ExitStack() as stack:
         stores = [(turned_off, _start(stack, turned_off, workload)) for turned_off in (patches.CONTROL, name)]
-        return asyncio.run(_alternate(stores, workload, rounds, seconds))
+        return asyncio.run(_alternate(stores, workload, min(rounds, workload.rounds_max or rounds), seconds))
 
 
 @click.command(context_settings={"show_default": True})

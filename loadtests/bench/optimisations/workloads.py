@@ -47,6 +47,7 @@ class Workload:
     """A method of Runner that replaces rate(), and writes its own keys."""
     round_factor: float = 1
     """The length of a round, as a multiple of the usual one."""
+    rounds_max: int | None = None
     warm_up_rounds: int = 8
     """These rounds are not counted. By default, they last until the nodes have flushed the keys of the set-up."""
 
@@ -193,8 +194,9 @@ WORKLOADS = {
             script=scripts.put,
             callers=2_000,
             is_flood=True,
-            round_factor=15,  # A node observes a flood for up to a second before it delays its rejections.
-            warm_up_rounds=1,
+            round_factor=50,  # After many new connections, a node waits about seven seconds before it delays.
+            rounds_max=4,
+            warm_up_rounds=0,
         )
     ],
 }
