@@ -23,10 +23,9 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.coordination.expiry import new_read_back
 from kvstore.cluster.coordination.fencing.granted_fences import GrantedFences
-from kvstore.cluster.coordination.forwarding.forwarder import BATCHED_VALUE_BYTES_MAX, Forwarder
+from kvstore.cluster.coordination.forwarding.forwarder import Forwarder
 from kvstore.cluster.coordination.reading.key_reader import KeyReader
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.shared_batch import SharedBatch
 from kvstore.cluster.coordination.weak_writing.weak_writes import WeakWriter
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.health import HealthFlag
@@ -76,7 +75,6 @@ class Coordinator:
         self._weak_writer = weak_writer
         self._primary = primary
         self._forwarder = Forwarder(services, self.submit)
-        self._shared = SharedBatch(services.context, self._track, self.submit)
         self._displaced = weak_writer.shared.displaced
         self.deferred = self._displaced.deferred
         self._hooks = services.hooks
@@ -113,21 +111,8 @@ class Coordinator:
         )
 
     def begin_write(self, request: WriteRequest, on_outcome: OnOutcome) -> None:
-        """Start one write as begin_writes() does. While other writes run, small strong writes share a batch.
-
-        `on_outcome` gets the outcome or an exception once.
-        """
-        if (
-            self.running
-            and request.level is Level.STRONG
-            and not (request.condition.kind or request.above or request.is_sole_writer)
-            and len(request.value or b"") <= BATCHED_VALUE_BYTES_MAX
-            and not (self._hooks.delay or self._health.flags or self._space.is_low)
-        ):
-            ((key, change),) = _puts_of((request,), self._context.ballots.now_ms())
-            self._shared.add(key, change, request.needed, request.timeout_s, on_outcome)
-        else:
-            self.begin_writes((request,), request.timeout_s, partial(report_single, on_outcome))
+        """Start one write as begin_writes() does. `on_outcome` gets the outcome or an exception once."""
+        self.begin_writes((request,), request.timeout_s, partial(report_single, on_outcome))
 
     def begin_writes(
         self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
@@ -158,8 +143,6 @@ class Coordinator:
     def _begin_admitted(
         self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
     ) -> None:
-        if self._shared.batch is not None:
-            self._shared.flush()
         context = self._context
         first = requests[0]
         now_ms = context.ballots.now_ms()
@@ -191,13 +174,9 @@ class Coordinator:
 
     def track(self, batch: ChangeBatch) -> ChangeBatch:
         """List the batch as running until all its writes have their outcomes, and return it."""
-        self._track(batch)
-        return batch
-
-    def _track(self, batch: ChangeBatch) -> RunningWrites:
         self.running.add(running := RunningWrites(batch.changes, len(batch.changes)))
         batch.on_outcomes = partial(self._report, running, batch.on_outcomes)
-        return running
+        return batch
 
     def _report(self, running: RunningWrites, on_outcomes: OnOutcomes, outcomes: Sequence[tuple[int, Any]]) -> None:
         running.unfinished -= len(outcomes)
@@ -244,8 +223,6 @@ class Coordinator:
 
     def submit(self, batch: ChangeBatch, indexes: Sequence[int] = (0,), rejected_by: tuple[int, ...] = ()) -> None:
         """Send the batch's writes at `indexes` to the primaries of their keys, skipping the nodes in `rejected_by`."""
-        if self._shared.batch is not None:
-            self._shared.flush()
         changes = batch.changes
         if self._displaced.deferred:  # The primary must get this node's earlier weak write of a key first.
             for index in indexes:

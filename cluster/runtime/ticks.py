@@ -23,11 +23,11 @@ class TickScheduler:
     def _loop(self) -> asyncio.AbstractEventLoop:
         return asyncio.get_running_loop()
 
-    def add_batch(self, start: Callable[[], None], *, is_first: bool = False) -> None:
-        """Call `start` at the end of this tick. With `is_first`, it can still add work to the tick's other batches."""
+    def add_batch(self, start: Callable[[], None]) -> None:
+        """Call `start` at the end of this tick."""
         if not self._batches and (self._is_starting_batches or not self._frames):
             self._loop.call_soon(self._run)
-        self._batches.insert(0 if is_first else len(self._batches), start)
+        self._batches.append(start)
 
     def add_frame(self, send: Callable[[], None]) -> None:
         if not (self._frames or self._batches or self._is_starting_batches):

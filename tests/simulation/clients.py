@@ -446,7 +446,7 @@ class SimulatedClient:
 
 
 async def write_singly(node: ClusterNode, requests: list[WriteRequest]) -> list[Any]:
-    """Start the writes in one event loop iteration, so that the node can put them into a shared batch."""
+    """Start the writes in one event loop iteration, so that they can share their messages."""
     return await asyncio.gather(*map(node.router.write, requests))
 
 

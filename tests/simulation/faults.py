@@ -294,13 +294,6 @@ MUTANTS = (
         DUELING_PROPOSERS,
     ),
     Mutant(
-        "shared-batch-mixes-up-outcomes",
-        "Each write of a shared batch gets its own outcome.",
-        "A write is acknowledged with the outcome of another write.",
-        lambda: [patch("kvstore.cluster.coordination.shared_batch._report_each", mutant_patches.report_in_reverse)],
-        replace(ROUGH, keys=6, batches=0.5, duration_s=3.0),
-    ),
-    Mutant(
         "cached-ballot-shared",
         "A key has one proposal at a time, and a prepared ballot is used only once.",
         "One ballot is used for two values.",

@@ -318,11 +318,6 @@ def begin_write_without_policies(self: RequestRouter, request: Any, on_outcome: 
     self._coordinator.begin_writes([request], request.timeout_s, lambda outcomes: on_outcome(outcomes[0][1]))
 
 
-def report_in_reverse(unanswered: dict[int, Any], outcomes: Sequence[tuple[int, Any]]) -> None:
-    for _, outcome in outcomes:
-        unanswered.popitem()[1](outcome)
-
-
 def write_batch_without_policies(self: RequestRouter, *arguments: Any) -> None:
     self._coordinator.begin_writes(*arguments[:3])
 

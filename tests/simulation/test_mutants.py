@@ -11,7 +11,6 @@ QUICK_PREFIXES = ("bounded-", "forgetting-", "group-", "history-", "mirror-", "o
 QUICK = (
     "ack-before-commit",
     "cached-ballot-shared",
-    "shared-batch-mixes-up-outcomes",
     "conditions-go-blind",
     "second-proposer-after-silence",
     "silence-taken-for-a-no",

@@ -9,7 +9,6 @@ because some of the patches make it unsafe in a crash or a listing.
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from unittest.mock import patch
 
 from msgspec import UNSET
@@ -19,8 +18,6 @@ from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.transport.pipeline import Pipeline
 from kvstore.backends.file.store import FileStore
 from kvstore.cli.main import main
-from kvstore.cluster.coordination.coordinator import Coordinator
-from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.coordination.forwarding import forwarder
 from kvstore.cluster.coordination.reading.range_reader import RangeReader
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
@@ -29,14 +26,13 @@ from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.locks import proxy as lock_proxy
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.requests import WriteRequest
 from kvstore.cluster.protocol.messages.replication import Accept
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
 from kvstore.cluster.replica.filters.key_filter import KeyFilter
 from kvstore.cluster.transactions import service as transaction_service
 from kvstore.cluster.transactions.first_ballots import FirstBallots
 from kvstore.cluster.transactions.steps import StepRunner
-from kvstore.cluster.write_path.batch import PendingWrite, report_single
+from kvstore.cluster.write_path.batch import PendingWrite
 from kvstore.server.http.admission.rejection_delay import RejectionDelay
 from kvstore.server.http.connections import listener
 from kvstore.storage.ballot import NONE
@@ -96,10 +92,6 @@ def _accept_first_write_only(
     return write, self._prepared_accept(write.key, write.change, prepared, self.context.ballots.next_ballot())
 
 
-def _begin_write_alone(self: Coordinator, request: WriteRequest, on_outcome: OnOutcome) -> None:
-    self.begin_writes((request,), request.timeout_s, partial(report_single, on_outcome))
-
-
 PATCHES: dict[str, list[tuple[object, str, object]]] = {
     CONTROL: [],
     "header-cache": [(listener, "HeaderCache", _return_none)],
@@ -124,7 +116,6 @@ PATCHES: dict[str, list[tuple[object, str, object]]] = {
     "skipped-prepares": [(FastPathRules, "may_skip_prepare", _return_false)],
     "shared-prepares": [(primary, "is_plain_put", _return_false)],
     "comparing-prepares": [(FastPathRules, "may_share_prepare", _return_false)],
-    "shared-batches": [(Coordinator, "begin_write", _begin_write_alone)],
     "transaction-groups": [(transaction_service.TransactionService, "_may_join_group", _return_false)],
     "first-ballots": [(FirstBallots, "claim", lambda *_: NONE)],
     "joint-confirmation": [(StepRunner, "check_locally", _return_none)],

@@ -5,7 +5,7 @@ import itertools
 import random
 import uuid
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 
@@ -169,7 +169,6 @@ WORKLOADS = {
         _uncached("batches of uncached keys, a node down", Runner.batch, callers=8, has_node_down=True)
     ],
     "comparing-prepares": [Workload("puts that create a key if it is absent", Runner.create, keys=0)],
-    "shared-batches": [Workload("puts", Runner.put, callers=256)],
     # The Python client gives each transaction an idempotency key, which keeps it out of groups.
     "transaction-groups": [Workload("transactions of two keys over plain HTTP", script=scripts.transaction)],
     "first-ballots": [Workload("transactions on two contended keys", Runner.transact, keys=2)],

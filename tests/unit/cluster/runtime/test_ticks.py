@@ -22,12 +22,3 @@ async def test_frames_are_sent_after_the_batches_and_before_the_work_that_those_
     assert events == ["batch", "forward", "accept"]
     await asyncio.sleep(0)
     assert events[3:] == ["commit", "next batch"]
-
-
-async def test_first_batch_starts_before_those_that_were_added_earlier() -> None:
-    ticks = TickScheduler()
-    events: list[str] = []
-    ticks.add_batch(partial(events.append, "round"))
-    ticks.add_batch(partial(events.append, "shared batch"), is_first=True)
-    await asyncio.sleep(0)
-    assert events == ["shared batch", "round"]

@@ -1,4 +1,4 @@
-"""The single strong writes of one event loop iteration share a batch, and each behaves as if it were alone."""
+"""The single strong writes of one event loop iteration share messages, and each behaves as if it were alone."""
 
 import asyncio
 from typing import Any
@@ -30,12 +30,8 @@ class Client(Writer):
         return outcome
 
     def start_other_write(self) -> None:
-        """Start a write, because a node that has none running shares no batch."""
+        """Start a write, so that the node is busy."""
         self.put(self.keys[-1])
-
-    @property
-    def running(self) -> list[list[bytes]]:
-        return sorted([key for key, _ in each.items] for each in self.cluster.nodes[self.via].coordinator.running)
 
 
 @pytest.fixture
@@ -52,14 +48,6 @@ def any_client(client: Client, request: pytest.FixtureRequest) -> Client:
     return client
 
 
-async def test_writes_count_as_running_before_their_batch_is_submitted(any_client: Client) -> None:
-    first, *others = any_client.keys
-    outcomes = asyncio.gather(*map(any_client.put, any_client.keys))
-    assert any_client.running == sorted([[first], others])
-    assert set(map(type, await outcomes)) == {WriteOk}
-    assert any_client.running == []
-
-
 async def test_writes_of_one_key_keep_their_order_when_some_cannot_share(any_client: Client) -> None:
     key, put = any_client.keys[0], any_client.put
     any_client.start_other_write()
@@ -73,7 +61,7 @@ async def test_writes_of_one_key_keep_their_order_when_some_cannot_share(any_cli
     assert any_client.cluster.values_on_disk(key).count(b"last") >= 2
 
 
-async def test_shared_write_follows_a_deferred_weak_write_whose_merge_has_failed(client: Client) -> None:
+async def test_write_follows_a_deferred_weak_write_whose_merge_has_failed(client: Client) -> None:
     key, node = client.keys[0], client.cluster.nodes[client.via]
     await client.put(key, needed=3)  # This leaves a promise, so that the weak write needs a merge.
     with patch.object(node.context, "submit", reject_as_overloaded):
@@ -86,12 +74,11 @@ async def test_shared_write_follows_a_deferred_weak_write_whose_merge_has_failed
     assert client.cluster.values_on_disk(key) == [b"strong"] * 3
 
 
-async def test_two_attempts_of_one_request_share_a_batch_and_are_applied_once(any_client: Client) -> None:
+async def test_two_attempts_of_one_request_are_applied_once(any_client: Client) -> None:
     key = any_client.keys[0]
     request_id = RequestId(1, 1, any_client.cluster.nodes[0].clock.wall_ms(), 0)
     any_client.start_other_write()
     outcomes = asyncio.gather(*[any_client.put(key, request_id=each) for each in (request_id, None, request_id)])
-    assert [key] * 3 in any_client.running
     first, between, second = await outcomes
     assert first.version == second.version < between.version
 
@@ -117,16 +104,3 @@ async def test_primary_gets_each_write_alone_after_their_shared_message_could_no
     outcomes = asyncio.gather(*map(client.put, client.keys[:3]))
     assert set(map(type, await outcomes)) == {WriteOk}
     assert client.messages == [ForwardBatches, Forward, Forward, Forward]
-
-
-async def test_internal_error_reaches_every_caller(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    error = RuntimeError("injected")
-
-    def fail(*_: object) -> None:
-        raise error
-
-    client.start_other_write()
-    outcomes = asyncio.gather(*map(client.put, client.keys[:2]))
-    monkeypatch.setattr(client.cluster.nodes[client.via].coordinator, "_send_to", fail)
-    assert await outcomes == [error, error]
-    assert client.keys[:2] not in client.running
