@@ -53,7 +53,6 @@ class Batch:
             [(key, replace(operation, now_ms=now_ms)) for key, operation in member.request.operations]
             for member in members
         ]
-        self.created_ms = {member.record_key: member.created_ms for member in members}
         self.results: dict[int, TxnApplied | OperationFailed] = {}
         """The result of each member, by its position. A member without one has no effect on the attempt."""
         self.with_record: set[int] = set()

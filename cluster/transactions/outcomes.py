@@ -49,7 +49,7 @@ class TxnIdempotencyKey(Struct, frozen=True):
     versioned_fingerprint: bytes = b""
     """The fingerprint again, which the HTTP layer compares. It is empty if the request has a request id."""
     created_ms: int = 0
-    """The time at which the client generated the key, if the key contains it (first_ballots.py)."""
+    """The time at which the client generated the key, if the key contains it. steps.py says what for."""
     earlier_record_id: bytes | None = None
     """The record id of the request's first attempt, if it is known. That attempt may have had another `name`."""
 

@@ -1,7 +1,7 @@
 """Runs the transactions that this node coordinates: it checks them, groups them, and retries after conflicts."""
 
 import asyncio
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Sequence, Set
 from functools import partial
 
 from msgspec.structs import replace
@@ -32,7 +32,6 @@ from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.abandoned import AbandonedTransactions
 from kvstore.cluster.transactions.attempts import Attempts
 from kvstore.cluster.transactions.batch_transaction import Batch, BatchTransaction
-from kvstore.cluster.transactions.first_ballots import FirstBallots
 from kvstore.cluster.transactions.group_runner import GroupMember, OpenGroups
 from kvstore.cluster.transactions.history_transaction import HistoryTransaction
 from kvstore.cluster.transactions.outcomes import (
@@ -47,7 +46,7 @@ from kvstore.cluster.transactions.outcomes import (
 from kvstore.cluster.transactions.priority_lock import PRIORITY_LOCK_KEY, LockStrategy, LockStrategyChooser
 from kvstore.cluster.transactions.steps import RETRY_DELAY_S, StepRunner
 from kvstore.cluster.transactions.write_batcher import WriteBatcher, can_be_batched
-from kvstore.storage.ballot import NONE, ballot_of
+from kvstore.storage.ballot import ballot_of
 from kvstore.storage.record import is_intent
 
 UNLOCKED_TRIES = 3
@@ -67,7 +66,6 @@ class TransactionService:
         unprepared: UnpreparedPuts,
     ) -> None:
         self._unprepared = unprepared
-        self._first_ballots = FirstBallots(services, unprepared)
         self._services = services
         self._context = services.context
         self._coordinator = coordinator
@@ -230,7 +228,6 @@ class TransactionService:
         if batch is None:
             kind = HistoryTransaction if request.history else transaction.Transaction
             return kind(request, attempt, runner.propose, runner.check, majority, member)
-        runner.claim_first_ballot = partial(self._claim_first_ballot, batch.created_ms)
         return BatchTransaction(batch, request, attempt, runner.propose, runner.check, majority, member)
 
     def _may_join_group(self, pending: PendingTransaction, locked_keys: Set[bytes]) -> bool:
@@ -252,9 +249,6 @@ class TransactionService:
         pending = self._with_new_record(first.request, first.deadline_s)
         return self._new_attempt(pending, LockStrategy.AT_ONCE, is_first=True)
 
-    def _claim_first_ballot(self, created_ms: Mapping[bytes, int], key: bytes) -> int:
-        return self._first_ballots.claim(key, created_ms[key]) if created_ms.get(key) else NONE
-
     def _can_use_priority(self, request: TransactionRequest) -> bool:
         """Return True if the lock that gives one transaction priority is reachable."""
         return self._check_replicas(request, PRIORITY_LOCK_KEY) is None
@@ -271,10 +265,7 @@ class TransactionService:
         if is_first and (
             request.idempotency_key is not None or any(operation.writes for _, operation in request.operations)
         ):
-            if created_ms:
-                runner.first_ballot = self._first_ballots.claim(record_key, created_ms)
-            if not runner.first_ballot:
-                runner.prepare_commit(record_key)
+            runner.prepare_commit(record_key)
         return TxnAttempt(record_key, number, self._services.node_id, began_ms), runner
 
     def _runner_of(self, pending: PendingTransaction, *, is_first: bool) -> StepRunner:

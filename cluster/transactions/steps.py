@@ -49,7 +49,10 @@ class StepRunner:
         deadline_s: float,
         created_ms: int = 0,
     ) -> None:
-        """Create the runner. No write of a transaction record gets a ballot from before `created_ms`."""
+        """Create the runner. No write of a transaction record gets a ballot from before `created_ms`.
+
+        A node of release 0.7.0 relies on that, because it commits under such a ballot without a prepare.
+        """
         self._services = services
         self._context = services.context
         self._barriers = services.replica.barriers
@@ -67,10 +70,6 @@ class StepRunner:
         """The ballot that the intents, and so the new versions of the keys, must exceed."""
         self.trusts_own_replica = False
         """True for a first attempt. After a conflict, which a stale read can cause, all reads ask a majority."""
-        self.first_ballot = NONE
-        """The ballot under which the commit needs no prepare, or NONE (first_ballots.py)."""
-        self.claim_first_ballot: Callable[[bytes], int] | None = None
-        """Returns the ballot under which the idempotency record of a batch's member needs no prepare, or NONE."""
 
     def remaining_s(self) -> float:
         return self._deadline_s - self._context.clock.monotonic_s()
@@ -168,9 +167,7 @@ class StepRunner:
                 batch.above = max(batch.above, self._record_floor)
             elif self.above > batch.above and type(step) is WriteIntent:
                 batch.above = self.above
-            if type(step) is CommitOrAbort:
-                batch.first_ballot, self.first_ballot = self.first_ballot, NONE
-            elif (type(step) is WriteIntent and step.operations) or (type(step) is Observe and step.waits):
+            if (type(step) is WriteIntent and step.operations) or (type(step) is Observe and step.waits):
                 batch.deadline_s = self.lock_deadline_s
         return batch
 
@@ -180,8 +177,6 @@ class StepRunner:
         for index, (key, step) in enumerate(steps):
             if type(step) is Observe:
                 self._read(key, step, batch.deadline_s, partial(self._on_read, batch, index))
-            elif self.claim_first_ballot and type(step) is WriteIntent and (ballot := self.claim_first_ballot(key)):
-                self._coordinator.submit(replace(batch, first_ballot=ballot), (index,))
             elif batch.needed > self._majority and key.startswith(REGISTER_PREFIX):
                 # `w` applies to the request's own keys. Their histories can have other replicas.
                 self._coordinator.submit(replace(batch, needed=self._majority), (index,))

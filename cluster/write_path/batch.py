@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from kvstore.cluster.model.changes import Compute
 from kvstore.cluster.protocol.messages.replication import Change
-from kvstore.cluster.protocol.prepared import PreparedBallot
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
 
@@ -55,10 +54,6 @@ class ChangeBatch(msgspec.Struct, eq=False):
     """A version that the writes must supersede, although it may belong to a weak write that the primary has not seen.
     A ballot that was prepared before that write would be too low.
     """
-    first_ballot: int = NONE
-    """The lowest ballot of a new key, under which this node may propose the batch's only write without a prepare. It is
-    used once, and never forwarded (transactions/first_ballots.py).
-    """
     is_guarded: bool = False
     """True if this node's FenceGuard has passed the batch's only write."""
     is_gathered: bool = False
@@ -75,12 +70,6 @@ class ChangeBatch(msgspec.Struct, eq=False):
     def replica_deadline_s(self) -> float:
         """The time at which this node stops waiting for replicas to accept the writes."""
         return min(self.deadline_s, self.hint_at_s)
-
-    def take_first_ballot(self) -> PreparedBallot | None:
-        if not self.first_ballot:
-            return None
-        ballot, self.first_ballot = self.first_ballot, NONE
-        return PreparedBallot(ballot, None)
 
     def pending(self, index: int = 0) -> PendingWrite:
         key, change = self.changes[index]

@@ -217,7 +217,6 @@ class Primary:
                 self.finish(write, ReplicasUnavailable(batch.needed, available, topology.names(alive)))
                 continue
             prepared = take_prepared(key, max(expired_up_to, batch.above) if batch.above else expired_up_to)
-            prepared = batch.take_first_ballot() if batch.first_ballot and prepared is None else prepared
             queue = self.queues[key]
             proposed = write
             accept = None

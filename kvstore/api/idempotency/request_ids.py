@@ -38,7 +38,7 @@ def to_idempotency_key(client: int, number: int, created_ms: int, finished_below
 
 
 def with_creation_time(generated_key: str, created_ms: int) -> str:
-    """Add the cluster's time to a transaction's generated idempotency key, which spares its commit a Paxos prepare."""
+    """Add the cluster's time to a transaction's generated idempotency key, which also bounds its record's ballots."""
     return f"{generated_key}-at-{created_ms:x}"
 
 

@@ -30,12 +30,10 @@ from kvstore.cluster.protocol.messages.replication import Accept
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
 from kvstore.cluster.replica.filters.key_filter import KeyFilter
 from kvstore.cluster.transactions import service as transaction_service
-from kvstore.cluster.transactions.first_ballots import FirstBallots
 from kvstore.cluster.transactions.steps import StepRunner
 from kvstore.cluster.write_path.batch import PendingWrite
 from kvstore.server.http.admission.rejection_delay import RejectionDelay
 from kvstore.server.http.connections import listener
-from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.journals import flusher, state_journal
@@ -117,7 +115,6 @@ PATCHES: dict[str, list[tuple[object, str, object]]] = {
     "shared-prepares": [(primary, "is_plain_put", _return_false)],
     "comparing-prepares": [(FastPathRules, "may_share_prepare", _return_false)],
     "transaction-groups": [(transaction_service.TransactionService, "_may_join_group", _return_false)],
-    "first-ballots": [(FirstBallots, "claim", lambda *_: NONE)],
     "joint-confirmation": [(StepRunner, "check_locally", _return_none)],
     "early-replies": [(forwarder, "choose_witness", _return_none), (lock_proxy, "choose_witness", _return_none)],
     "range-preparation": [(SummaryPreparer, "note", _return_none)],

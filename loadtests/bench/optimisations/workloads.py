@@ -140,7 +140,6 @@ _uncached = partial(Workload, keys=30_000, has_small_cache=True)
 _behind_tombstones = partial(Workload, callers=1, keys=20_000, are_keys_deleted=True)
 _at_sites = partial(Workload, callers=1, keys=1_000, store=Store.SITES, warm_up_rounds=2)
 _PUTS = Workload("puts", Runner.put)
-_TRANSACTIONS = Workload("transactions of two keys", Runner.transact)
 _NEW_PUTS = Workload("puts of new keys", Runner.put_new, keys=0)
 _NEW_BATCHES = Workload("batches of new keys", Runner.batch_new, callers=8, keys=50_000)
 
@@ -171,7 +170,6 @@ WORKLOADS = {
     "comparing-prepares": [Workload("puts that create a key if it is absent", Runner.create, keys=0)],
     # The Python client gives each transaction an idempotency key, which keeps it out of groups.
     "transaction-groups": [Workload("transactions of two keys over plain HTTP", script=scripts.transaction)],
-    "first-ballots": [Workload("transactions on two contended keys", Runner.transact, keys=2)],
     "joint-confirmation": [
         _at_sites("transactions of recently written keys, three sites", Runner.transact, keys=12, warm_up_rounds=5)
     ],

@@ -1,4 +1,4 @@
-"""A model of one transaction record, which its owner may write under the lowest ballot without a prepare.
+"""A model of one transaction record, which an owner of release 0.7.0 writes under the lowest ballot without a prepare.
 
 Retries of the request reach any node, and other nodes abort its attempts. Clocks are wrong, and messages are lost or
 arrive in any order. The acceptor and the commit rule are the product's.

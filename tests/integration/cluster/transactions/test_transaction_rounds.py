@@ -18,7 +18,6 @@ from kvstore.cluster.protocol.messages.replication import (
     DigestRead,
     ForwardMany,
     IsTxnRunning,
-    Prepare,
     PrepareMany,
     ReadRecord,
 )
@@ -86,7 +85,7 @@ async def test_unlock_is_sent_before_the_response() -> None:
     assert b"new" in [accept.record.value for accept in accepts]
 
 
-async def test_first_attempt_with_a_dated_key_commits_without_a_prepare_and_its_retries_are_replayed() -> None:
+async def test_retries_of_a_transaction_with_a_dated_key_are_replayed() -> None:
     cluster, keys = await with_two_keys()
     await asyncio.sleep(2)  # A node that has just started may have lent its requests before.
     await put_all(cluster, keys, b"old")
@@ -94,9 +93,7 @@ async def test_first_attempt_with_a_dated_key_commits_without_a_prepare_and_its_
     owner = cluster.nodes[cluster.nodes[0].services.topology().replicas_of(keys[0])[0]]
     key = TxnIdempotencyKey(b"id", b"", True, created_ms=owner.ballots.latest_ms())
     request = TransactionRequest([(key, AtomicOperation(AppendAction(b"+", "", 9))) for key in keys], 2, 5.0, key)
-    recorded = record_requests(cluster)
     first = await owner.transactions.execute(request)
-    assert not {type(request) for _, request in recorded} & {Prepare, PrepareMany}
     for node in cluster.nodes:
         assert (await node.transactions.execute(request)).result == first.result
     assert [(await cluster.get(2, key)).record.value for key in keys] == [b"old+", b"old+"]
