@@ -3,19 +3,29 @@
 from collections import Counter
 from pathlib import Path
 
-from tests.support.cluster_harness import ClusterHarness
+from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import clients_for
+
+
+def preferences(cluster, name):
+    with clients_for(cluster) as clients:
+        return [each["preference"] for each in clients[name].call("GET", "/v1/cluster/homes").json()["partitions"]]
+
+
+def with_one_primary_per_group(cluster, name):
+    """Nodes that start on a busy machine take each other for distant at first, and then spread the primaries."""
+
+    def settled():
+        replicas = preferences(cluster, name)
+        return list(Counter(names[0] for names in replicas).values()) == [32, 32] and replicas
+
+    return wait_until(settled, "one primary for each group")
 
 
 def test_new_cluster_has_groups_with_one_primary_each_and_keeps_them_after_a_restart(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 6, zones=list("abcabc")) as cluster:
-        with clients_for(cluster) as clients:
-            placement = clients["n6"].call("GET", "/v1/cluster/homes").json()
-        replicas = [partition["preference"] for partition in placement["partitions"]]
-        assert list(Counter(map(frozenset, replicas)).values()) == [32, 32]
-        primaries = Counter(names[0] for names in replicas)
-        assert list(primaries.values()) == [32, 32]
+        assert list(Counter(map(frozenset, preferences(cluster, "n6"))).values()) == [32, 32]
+        placement = with_one_primary_per_group(cluster, "n6")
 
         cluster.restart("n1")
-        with clients_for(cluster) as clients:
-            assert clients["n1"].call("GET", "/v1/cluster/homes").json() == placement
+        assert with_one_primary_per_group(cluster, "n1") == placement

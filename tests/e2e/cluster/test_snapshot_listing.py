@@ -94,7 +94,11 @@ OTHER_WRITES: list[Callable[[Client, random.Random], object]] = [
 ]
 
 
-@pytest.mark.parametrize(("nodes", "down"), [(1, []), (3, []), (3, ["n3"]), (5, []), (5, ["n2"])])
+# Five nodes and thirteen clients without a pause need both cores.
+FIVE_NODES = [pytest.param(5, down, marks=pytest.mark.alone) for down in ([], ["n2"])]
+
+
+@pytest.mark.parametrize(("nodes", "down"), [(1, []), (3, []), (3, ["n3"]), *FIVE_NODES])
 def test_concurrent_listings_show_whole_transfers_under_constant_writes(
     tmp_path: Path, nodes: int, down: list[str]
 ) -> None:

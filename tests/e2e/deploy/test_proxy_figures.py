@@ -51,6 +51,7 @@ def counted(metrics: str) -> Counter[tuple[str, int]]:
     return counts
 
 
+@pytest.mark.alone  # The sample proxy allows two seconds for a connection, and the floods open 64 with TLS at once.
 async def test_figures_agree_with_the_log_of_a_proxy_under_overload_and_without_a_quorum(tmp_path: Path) -> None:
     (tmp_path / "root.token").write_text(ROOT_TOKEN)
     authority = Authority(tmp_path / "certs")
