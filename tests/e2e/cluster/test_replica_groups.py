@@ -15,11 +15,11 @@ def preferences(cluster, name):
 def with_one_primary_per_group(cluster, name):
     """Nodes that start on a busy machine take each other for distant at first, and then spread the primaries."""
 
-    def settled():
-        replicas = preferences(cluster, name)
-        return list(Counter(names[0] for names in replicas).values()) == [32, 32] and replicas
+    def is_settled():
+        return list(Counter(names[0] for names in preferences(cluster, name)).values()) == [32, 32]
 
-    return wait_until(settled, "one primary for each group")
+    wait_until(is_settled, "one primary for each group")
+    return preferences(cluster, name)
 
 
 def test_new_cluster_has_groups_with_one_primary_each_and_keeps_them_after_a_restart(tmp_path: Path) -> None:

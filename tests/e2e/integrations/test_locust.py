@@ -110,6 +110,7 @@ def test_each_call_is_counted_once_under_its_operation_and_level(variables, tmp_
 
 
 @pytest.mark.extended
+@pytest.mark.alone  # Hundreds of TLS handshakes time out if Locust is short of processor time.
 def test_web_interface_starts_and_stops_hundreds_of_users_without_leaks(variables, tmp_path):
     addresses = variables["KVSTORE_ENDPOINTS"].split(",")
     (scenario := tmp_path / "scenario.py").write_text(f"""
