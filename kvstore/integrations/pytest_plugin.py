@@ -5,6 +5,8 @@ installed, whatever the version of pytest. The hooks here therefore only observe
 pytest 7 already had, and the rest of kvstore is imported only when a project uses a fixture.
 """
 
+from __future__ import annotations  # Older releases of pytest evaluate the annotations of fixtures and hooks.
+
 import atexit
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, nullcontext
