@@ -19,6 +19,7 @@ from tests.support.ports import PortBlock
 from tests.support.tls_cluster import enable_tls
 from tests.support.tokens import ROOT_TOKEN
 
+pytestmark = pytest.mark.alone  # On a busy machine, the requests of a load test time out.
 PREFIX = "load/ä ?%#/"
 OTHER_KEYS = {"app/key": b"value", "load/mine": b"mine", f"{PREFIX}mine": b"mine too"}
 

@@ -17,6 +17,7 @@ from tests.e2e.verify.faulty_node import FaultyNode
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 
+pytestmark = pytest.mark.alone  # On a busy machine, the requests of a load test time out.
 DELAYS_S = (0.1,) * 4 + (0.6,)
 """The median and the 95th percentile each lie well inside one of these two groups."""
 

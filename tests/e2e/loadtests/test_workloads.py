@@ -18,7 +18,8 @@ from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
 from tests.support.relay import Relay, http_error
 
-pytestmark = [pytest.mark.cluster, pytest.mark.extended]
+# On a busy machine, the requests of a load test time out.
+pytestmark = [pytest.mark.cluster, pytest.mark.extended, pytest.mark.alone]
 KEYS = 200
 ZIPF = [rank**-0.99 for rank in range(1, KEYS + 1)]
 
