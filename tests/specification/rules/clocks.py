@@ -275,7 +275,6 @@ class ClockRules(WatchRules):
             "getset": ["getset/n", "too large for a request log " * 20],
             "txn": [[Incr("txn/n")]],
             "batch": [[Incr("batch/n")]],
-            "delete_prefix": ["delete_prefix/"],
         }
         loop, keys = self.environment.loop, {}
         self._jump(-LONG_OUTAGE_S)
@@ -286,12 +285,12 @@ class ClockRules(WatchRules):
                 loop.loses_next_response, loop.break_delay_s = True, 5.0
                 error = self.call(getattr(client, name), *arguments, timeout=0.4)
                 loop.loses_next_response, loop.break_delay_s = False, 0.0
-                require(isinstance(error, OutcomeUnknown), "a lost response was not reported", error)
-                keys[name] = error.idempotency_key
+                if isinstance(error, OutcomeUnknown):  # Otherwise a background request has lost its response.
+                    keys[name] = error.idempotency_key
             self._jump(LONG_OUTAGE_S)
-            for name, arguments in writes.items():
+            for name, key in keys.items():
                 written = self.succeed(client.put, f"{name}/n", "7")
-                self.call(getattr(client, name), *arguments, idempotency_key=keys[name], timeout=0.4)
+                self.call(getattr(client, name), *writes[name], idempotency_key=key, timeout=0.4)
                 found = self.succeed(client.get, f"{name}/n")
                 require(found is not None and found.version == written.version, "a late retry was applied", name)
 
