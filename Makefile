@@ -251,7 +251,7 @@ bench-floods: $(VENV)/.develops
 bench-mirrors: $(VENV)/.develops
 	@$(BIN)/python -m loadtests mirrors
 
-# Turns each optimisation off in turn and shows its gain, in about 25 minutes. NAMES="routing coalescing" selects some.
+# Turns each optimisation off in turn and shows its gain, in about 35 minutes. NAMES="routing coalescing" selects some.
 NAMES ?=
 bench-optimisations: $(VENV)/.develops
 	@$(BIN)/python -m loadtests optimisations $(NAMES)
