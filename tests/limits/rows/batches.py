@@ -1,12 +1,13 @@
 """Batches, transactions, and weak increments and appends."""
 
+import re
 from contextlib import contextmanager
 from functools import partial
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX, BATCH_BYTES_MAX, OPERATIONS_MAX
 from kvstore.cluster.outbox.store import BYTES_MAX, CACHE_BYTES_MAX, OVERHEAD_BYTES
 from tests.limits.meter import MIB
-from tests.limits.servers import PATIENT, batch_error, error_of, unique
+from tests.limits.servers import PATIENT, TIMEOUT_S, batch_error, error_of, unique
 from tests.limits.table import limit_row
 from tests.support.cluster_harness import wait_until
 
@@ -88,6 +89,10 @@ def outbox(keys, value_bytes, servers, meter, size):
             return node.batch(appends, WEAK)
 
 
+def undelivered_writes(node):
+    return float(re.findall(rb"(?m)^kvstore_undelivered_writes (.*)", node.ok("GET", "/metrics").body)[0])
+
+
 def estimates(servers, meter, size):
     """Beyond the limit, the node must forget values instead of growing, so the job reports that growth."""
     with servers.own_node("--cache-bytes-max=1MiB") as node:
@@ -95,6 +100,8 @@ def estimates(servers, meter, size):
         with meter.processes(node.pid):
             for number in range(count):
                 node.ok("POST", f"/v1/append/{number:07}?{WEAK}", b"v")
+            # The deliveries cost the most, and a small job would end before they begin.
+            wait_until(lambda: not undelivered_writes(node), "the appends to be delivered", TIMEOUT_S)
     return None if size <= CACHE_BYTES_MAX else f"grew by {meter.memory_bytes / size:.1f} of the values' size"
 
 
