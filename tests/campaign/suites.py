@@ -17,6 +17,13 @@ WORKERS = 2
 """Four test processes suit two cores. They belong to two steps, so that one step's last test leaves no core idle."""
 FILES_PER_STEP = {"unit": 500, "integration": 60}
 OTHER_FILES_PER_STEP = 15
+PYTEST = "pytest -q --durations=10"
+ALONE = {
+    "loadtests": "tests/e2e/loadtests",
+    "e2e": "tests/e2e --ignore=tests/e2e/loadtests",
+    "others": "tests --ignore=tests/e2e",
+}
+"""The steps for the tests that depend on timing. They name directories, because a test's mark can be in any file."""
 
 
 def all_steps(checkout: Path) -> Iterator[Step]:
@@ -24,16 +31,14 @@ def all_steps(checkout: Path) -> Iterator[Step]:
     files = sorted(path.relative_to(checkout) for path in checkout.glob("tests/**/test_*.py"))
     for kind, group in groupby(files, lambda file: file.parts[1]):
         for chosen in batched(group, FILES_PER_STEP.get(kind, OTHER_FILES_PER_STEP)):
-            yield _step(kind, chosen, f"-n {WORKERS} --dist worksteal -m 'not alone'")
-    with_timing = (file for file in files if "mark.alone" in (checkout / file).read_text("utf-8"))
-    for chosen in batched(with_timing, OTHER_FILES_PER_STEP):
-        yield _step("alone", chosen, "-m alone", runs_alone=True)
+            paths = shlex.join(map(str, chosen))
+            yield Step(kind, _name_of(chosen[0]), f"{PYTEST} -n {WORKERS} --dist worksteal -m 'not alone' {paths}")
+    for name, paths in ALONE.items():
+        yield Step("alone", name, f"{PYTEST} -m alone {paths}", runs_alone=True)
 
 
-def _step(part: str, files: tuple[Path, ...], options: str, *, runs_alone: bool = False) -> Step:
-    """Name a step after its first file."""
-    first = " ".join((*files[0].parent.parts[1:], files[0].stem.removeprefix("test_"))).removeprefix(f"{part} ")
-    return Step(part, first, f"pytest -q {options} {shlex.join(map(str, files))}", runs_alone)
+def _name_of(file: Path) -> str:
+    return " ".join((*file.parent.parts[2:], file.stem.removeprefix("test_")))
 
 
 def main() -> int | str:
