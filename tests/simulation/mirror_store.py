@@ -30,8 +30,6 @@ from tests.simulation.clients import SimulatedClient
 from tests.support.snapshot_listings import snapshot_page
 
 START_TIMEOUT_S = 2.0
-OLDER_NODE_SHARE = 0.15
-"""The share of an atomic mirror's watches that get no notices of intents."""
 LONG_DELAY_SHARE = 0.1
 """The share of the messages between a mirror and a node that take up to the option `mirror_delay_s`."""
 
@@ -116,7 +114,7 @@ class MirrorStore:
     async def changes(self, prefix: str, after: None, *, freshness: Freshness, **_: Any) -> AsyncGenerator[EventBatch]:
         host = self._client.node()
         stream = _Stream(self._world.loop, self._delay_s)
-        stream.wants_intents = freshness.wants_intents and self._random.random() > OLDER_NODE_SHARE
+        stream.wants_intents = freshness.wants_intents
         serving = self._world.machines[host].call(lambda node: stream.serve(node, prefix))
         serving.add_done_callback(lambda _: stream.end(serving.result()))
         try:

@@ -15,7 +15,6 @@ class ReportedMember(msgspec.Struct, frozen=True):
     """A cluster member as one node reports it."""
 
     name: str
-    peer: str
     state: str
     http: str | None = None
     incarnation: str | None = None
@@ -26,10 +25,9 @@ class ReportedMember(msgspec.Struct, frozen=True):
         """The address at which the member serves clients, or None if it advertises no usable address."""
         try:
             http = parse_address(self.http or "")
-            # Nodes of older releases advertise their listen address, even if it is 0.0.0.0.
-            return HostPort(parse_address(self.peer).host, http.port) if http.is_wildcard else http
         except ValueError:
             return None
+        return None if http.is_wildcard else http
 
 
 class Report(msgspec.Struct, frozen=True):

@@ -121,8 +121,9 @@ async def test_unusable_addresses_are_left_out() -> None:
     with reserve_unreachable_url() as url:
         async with serve_nodes(n1, n2), kvstore.connect_async(n1.url, follow_members=True) as client:
             wildcard = n2.url.replace("http://127.0.0.1", "0.0.0.0")
-            unusable = [FakeNode(f"x{i}", url=text).member() for i, text in enumerate((url, "127.0.0.1:0", "a/b@c"))]
-            set_members(1, [n1.member(), n2.member(http=wildcard), *unusable], n1, n2)
+            texts = (url, wildcard, "127.0.0.1:0", "a/b@c")
+            unusable = [FakeNode(f"x{i}", url=text).member() for i, text in enumerate(texts)]
+            set_members(1, [n1.member(), n2.member(), *unusable], n1, n2)
             await until_it_uses(client, n1.url, n2.url)
 
 
