@@ -18,7 +18,10 @@ SEED = "20261127"
 
 
 def valid_run(directory: Path, time: str, faults: str, *flags: str) -> Any:
-    """Run all workloads, assert that the history is valid and that every fault took effect, and return the report."""
+    """Run all workloads, assert that the history is valid and that every fault took effect, and return the report.
+
+    The caller must run alone. On a busy machine, a workload may finish no operation in time, which is undecided.
+    """
     result = Cli([])(
         *("verify", "--local", "--time", time, "--faults", faults, "--seed", SEED, "--rate", "120"),
         *("--data", str(directory), "-o", "json", *flags),
@@ -31,11 +34,13 @@ def valid_run(directory: Path, time: str, faults: str, *flags: str) -> Any:
 
 
 @pytest.mark.extended
+@pytest.mark.alone
 def test_run_with_a_killed_node_is_valid(tmp_path: Path) -> None:
     assert {fault["fault"] for fault in valid_run(tmp_path, "4s", "kill")["faults"] if fault["acted"]} == {"kill"}
 
 
 @pytest.mark.extended
+@pytest.mark.alone
 def test_run_with_a_hung_and_a_slow_disk_is_valid(tmp_path: Path) -> None:
     faults = valid_run(tmp_path, "6s", "hung-disk,slow-disk")["faults"]
     assert {fault["fault"] for fault in faults if "disk sync" in fault["seen"]} == {"hung-disk", "slow-disk"}
@@ -54,6 +59,7 @@ def test_run_with_faults_is_valid_and_every_fault_takes_effect(tmp_path: Path) -
 
 
 @pytest.mark.extended
+@pytest.mark.alone
 def test_run_with_tokens_is_valid_under_a_partition(tmp_path: Path) -> None:
     report = valid_run(tmp_path, "6s", "isolate", "--tokens", "--keep")
     assert all(row["ok"] for row in report["done"])

@@ -163,6 +163,7 @@ def test_backup_and_copy_between_two_paths_of_one_proxy(proxy, tmp_path):
             assert target.get("copy/a//b").text == "1"
 
 
+@pytest.mark.alone  # On a busy machine, a workload may finish no operation in two seconds, which is undecided.
 def test_verify_runs_behind_the_proxy(proxy, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     proxy.run("verify", "--endpoints", proxy.url, "--time", "2s")
