@@ -62,6 +62,7 @@ def test_features_of_the_previous_release_stay_on_while_the_releases_are_mixed(t
 
 @pytest.mark.extended
 @pytest.mark.timeout(300)
+@pytest.mark.alone  # Its two client programs never pause, so beside other tests each restart takes most of a minute.
 def test_upgrade_and_rollback_with_tls_and_tokens_fail_no_call_and_repeat_no_write(tmp_path: Path) -> None:
     source, ca = unpack_release(PREVIOUS_RELEASE, tmp_path), Authority(tmp_path / "certs")
     (tmp_path / "root").write_text(ROOT_TOKEN)
