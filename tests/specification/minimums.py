@@ -59,6 +59,7 @@ ON_SLOW_STORES = {
         "mirrors": ("read_mirrors_in_outage",),
         "watches": ("resume_watch", "watch_a_key_disappear"),
     },
+    "cluster": {"clocks": ("vote_after_a_correction",)},
     "large": {"clocks": ("write_after_a_correction",)},
 }
 """These stores are too slow for all minimums. The listed rules reach code there that no other store runs."""
