@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import kvstore
 from loadtests.bench.client import CALLS, FILL_BATCH, VALUE, Call, KvstoreCalls, require
@@ -14,6 +14,12 @@ CASES = CALLS | {
     "delete": "one key of a prefix delete",
     "idle": "one idle second",
 }
+POLICIES: dict[str, dict[str, Any]] = {
+    "quota": {"keys_max": 1_000_000},
+    "limit": {"value_bytes_max": 10_000},
+    "writes-need": {"writes_need": "quorum"},
+}
+CASES |= {f"{case}-{name}": f"{CASES[case]} ({name})" for name in POLICIES for case in ("put", "txn", "load")}
 KEYS = 512
 """The calls choose among this many keys. Half of them were written recently, and so have a prepared ballot."""
 WARM_UP_CALLS = 64
@@ -49,6 +55,9 @@ async def prepare(client: kvstore.AsyncClient, case: str, callers: int, calls: i
     """Store what a case needs, and open the connections. A bulk case handles a batch of keys for every two `calls`."""
     if case == "idle":
         return Workload(lambda _: asyncio.sleep(1), IDLE_S)
+    case, _, policy = case.partition("-")
+    for prefix in ("data/", "bulk/") if policy else ():
+        await client.set_policy(prefix, **POLICIES[policy])
     if case == "history":
         await client.set_policy("data/", keep_versions=KEPT_VERSIONS)
     keys = _keys("data/", range(KEYS))
