@@ -26,6 +26,8 @@ WARM_UP_CALLS = 64
 """A node begins to journal small commits only after this many."""
 KEPT_VERSIONS = 10
 IDLE_S = 20
+POLICY_TRANSITION_S = 61
+"""For a minute after a policy has changed, puts with a request id run as transactions."""
 
 
 class Workload(NamedTuple):
@@ -58,6 +60,8 @@ async def prepare(client: kvstore.AsyncClient, case: str, callers: int, calls: i
     case, _, policy = case.partition("-")
     for prefix in ("data/", "bulk/") if policy else ():
         await client.set_policy(prefix, **POLICIES[policy])
+    if policy:
+        await asyncio.sleep(POLICY_TRANSITION_S)
     if case == "history":
         await client.set_policy("data/", keep_versions=KEPT_VERSIONS)
     keys = _keys("data/", range(KEYS))
