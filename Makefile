@@ -141,7 +141,7 @@ operator-references: $(VENV)/.develops
 python-reference: $(VENV)/.develops
 	$(BIN)/python docs/generate_python_reference.py
 
-# Regenerates docs/reference/http.md from kvstore/server/http/openapi.json and the request structs. It needs no running
+# Regenerates docs/reference/http.md from openapi.json, options.toml and the request structs. It needs no running
 # node.
 http-reference: $(VENV)/.runs
 	$(BIN)/python -m kvstore.server.http.handlers.reference docs/reference/http.md

@@ -16,6 +16,7 @@ from kvstore.api.operations import ATOMIC, OPERATIONS, Operands, OperationSpec
 from kvstore.cli.main import ATOMIC_COMMANDS
 from kvstore.cli.summaries import SUMMARIES
 from kvstore.cluster.model.operations import Action
+from kvstore.server.http.parsing.options import OPTIONS, options_of
 from kvstore.server.http.responses.problems import OPENAPI_JSON
 from kvstore.values import operations
 
@@ -83,9 +84,22 @@ def _check_interfaces(spec: OperationSpec) -> Iterator[str]:
         yield f"cli/summaries.py: {spec.name} is not in SUMMARIES_BY_HEADING"
     if find_spec(f"kvstore.cli.commands.{spec.name}") is None:
         yield f"cli/commands/{spec.name}.py: the command does not exist"
-    texts = json.loads(OPENAPI_JSON)["paths"].get(spec.path + "{key}")
-    if texts is None or set(texts["post"]["parameters"]) != {*spec.integers, *spec.options} - {"keep_ttl"}:
-        yield f"kvstore/server/http/openapi.json: {spec.path}{{key}} or one of its parameters is not described"
+    if spec.path + "{key}" not in json.loads(OPENAPI_JSON)["paths"]:
+        yield f"kvstore/server/http/openapi.json: {spec.path}{{key}} is not described"
+    yield from _check_query_parameters(spec)
+
+
+def _check_query_parameters(spec: OperationSpec) -> Iterator[str]:
+    table = "kvstore/server/http/options.toml"
+    accepted = options_of(spec.name)
+    integers = {name for name in accepted if OPTIONS[name].field == "integers"}
+    if integers != set(spec.integers):
+        yield f'{table}: the rows of {spec.name} with `field = "integers"` must be {list(spec.integers)}'
+    for field, name in (("ttl", "ttl"), ("keep_ttl", "keep-ttl")):
+        if (field in spec.options) != (name in accepted):
+            yield f"{table}: `{name}` must list {spec.name} if and only if the operation has the option `{field}`"
+    if {name for name, usage in accepted.items() if usage.required} != {spec.required} - {""}:
+        yield f"{table}: {spec.name} must require {spec.required or 'no parameter'}"
 
 
 if __name__ == "__main__":

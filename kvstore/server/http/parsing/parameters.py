@@ -1,4 +1,4 @@
-"""Parses the query parameters of a request, and durations such as `250ms`.
+"""Parses the query parameters of a request, which ../options.toml declares, and durations such as `250ms`.
 
 A parameter that is unknown, repeated or meaningless for the route is rejected, never ignored: a client that misspells
 `consistency=strong` must not silently get another level. The same queries arrive again and again, so each parser caches
@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.operations import ATOMIC, CHANGES, NEVER, OperationSpec
+from kvstore.api.operations import ATOMIC, NEVER
 from kvstore.api.rules import validation
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import BOUNDED, Level, adjusted_quorum_size
@@ -26,6 +26,7 @@ from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.usage import DEPTH_MAX
 from kvstore.errors import BadRequest
 from kvstore.server.http.parsing.key_path import percent_decode
+from kvstore.server.http.parsing.options import OPTIONS, ROUTE_NOUNS, options_of
 from kvstore.storage.ballot import parse_version
 
 # -- Durations ---------------------------------------------------------------------------------------------------------
@@ -219,10 +220,7 @@ class QueryParser:
             raise invalid_parameter(self._required, f"{self._description} requires this parameter")
         if self._required == "ttl" and fields["ttl"] == NEVER:
             del fields["ttl"]
-        values: dict[str, Any] = {
-            name: _integer(name, text) if name in self._integers else _PARSERS[name](text)
-            for name, text in fields.items()
-        }
+        values = {name: _PARSERS[OPTIONS[name].parser](name, text) for name, text in fields.items()}
         values["integers"] = tuple((name, values.pop(name)) for name in self._integers if name in values)
         if "max-staleness" in values:
             validation.reject_with_bound(**{name: values.get(name) for name in _NOT_WITH_BOUND})
@@ -246,70 +244,29 @@ class QueryParser:
         return QueryParams(level, reads, writes, **self._defaults | renamed)
 
 
-_FIELDS = {"timeout": "timeout_s", "ttl": "ttl_ms", "at": "at_ms", "since": "at_ms", "max-staleness": "max_staleness_s"}
+_FIELDS = {name: option.field for name, option in OPTIONS.items() if option.field}
+_ROUTE_DEFAULTS: dict[str, dict[str, Any]] = {
+    "count": {"limit": 0},
+    "sweep": {"limit": 0},
+    "locks": {"limit": LIST_LIMIT_MAX},
+    "usage": {"delimiter": "/"},
+    "repair": {"timeout_s": TIMEOUT_S_MAX},
+}
+"""The default values of QueryParams fields that differ for a route."""
+_STRONG_BY_DEFAULT = ("txn", *(spec.name for spec in ATOMIC))
 
 
 def query_parsers(level: Level) -> Mapping[str, QueryParser]:
     """Return the query parsers of all routes by name. `level` is the node's default consistency level."""
-    page = ("prefix", "limit", "after")
-    write = ("consistency", "w", "timeout", "idempotency")
-    return {
-        "read": QueryParser(
-            "a read", ("consistency", "r", "timeout", "at-least", "newer-than", "max-staleness"), level
-        ),
-        "put": QueryParser("a put", (*write, "ttl", "keep-ttl", "at-least"), level),
-        "delete": QueryParser("a delete", (*write, "at-least"), level),
-        **{spec.name: _atomic_parser(spec, write) for spec in ATOMIC},
-        "txn": QueryParser("a transaction", write, Level.STRONG),
-        "count": QueryParser("a count", (*page, "snapshot", "release", "consistency", "r", "timeout"), level, limit=0),
-        "usage": QueryParser(
-            "a usage report", ("prefix", "depth", "delimiter", "cursor", "timeout"), level, delimiter="/"
-        ),
-        "sweep": QueryParser("a delete by prefix", (*page, "all", "r", *write), level, limit=0),
-        "watch": QueryParser("a watch", ("prefix", "values", "after", "heartbeat", "progress", "timeout"), level),
-        "compare": QueryParser("a comparison with a copy", ("prefix",), level),
-        "batch": QueryParser("a batch", ("consistency", "r", "w", "timeout", "idempotency", "max-staleness"), level),
-        "listing": QueryParser(
-            "a listing",
-            (*page, "start", "end", "reverse", "delimiter", "values", "snapshot", "consistency", "r", "timeout"),
-            level,
-        ),
-        "cluster": QueryParser("the cluster overview", ("problems",), level),
-        "health": QueryParser("a health check of the cluster", ("without", "without-zone"), level),
-        "placement": QueryParser("a placement lookup", ("key", "versions", "timeout"), level, required="key"),
-        "replicas": QueryParser("a comparison of replicas", (*page, "different", "timeout"), level),
-        "values": QueryParser("a comparison of values", ("key", "timeout"), level, required="key"),
-        "repair": QueryParser(
-            "a repair", ("partition", "timeout"), level, required="partition", timeout_s=TIMEOUT_S_MAX
-        ),
-        "lock": QueryParser("a lock", ("timeout",), level),
-        "vote": QueryParser("a vote", ("timeout",), level),
-        "election": QueryParser("an election", ("timeout",), level),
-        "observer": QueryParser("an observer", ("heartbeat", "timeout"), level),
-        "snapshot": QueryParser("a request to drop a snapshot", ("saved",), level),
-        "locks": QueryParser("a list of locks", (*page, "details", "timeout"), level, limit=LIST_LIMIT_MAX),
-        "policy": QueryParser("a policy", ("prefix", "literal", "accept_loss", "timeout"), level, required="prefix"),
-        "remove policy": QueryParser("a policy", ("prefix", "accept_loss", "timeout"), level, required="prefix"),
-        "harms": QueryParser("the harms of a policy change", ("prefix", "timeout"), level, required="prefix"),
-        "policies": QueryParser("a list of policies", ("details", "timeout"), level),
-        "history": QueryParser("a history", ("limit", "before", "version", "timeout"), level),
-        "erase": QueryParser("a request to erase a history", ("timeout",), level),
-        "rollback": QueryParser("a rollback plan", ("prefix", "at", "after", "timeout"), level, required="at"),
-        "changes": QueryParser("a list of changes", ("prefix", "since", "after", "timeout"), level),
-        "erase prefix": QueryParser(
-            "a request to erase histories", ("prefix", "after", "timeout"), level, required="prefix"
-        ),
-        "copy": QueryParser("the state of a copy", ("prefix", "timeout"), level),
-        "promotion": QueryParser("a promotion", ("timeout",), level),
-        "token": QueryParser("a token", ("timeout",), level),
-        "none": QueryParser("this route", (), level),
-    }
+    return {route: _parser_of(route, Level.STRONG if route in _STRONG_BY_DEFAULT else level) for route in ROUTE_NOUNS}
 
 
-def _atomic_parser(spec: OperationSpec[Any], common: tuple[str, ...]) -> QueryParser:
-    names = (*common, *spec.integers, *(name.replace("_", "-") for name in spec.options))
-    names += _RETRY_PARAMETERS if spec in CHANGES else ()
-    return QueryParser(spec.noun, names, Level.STRONG, required=spec.required, integers=spec.integers)
+def _parser_of(route: str, level: Level) -> QueryParser:
+    options = options_of(route)
+    required = next((name for name, usage in options.items() if usage.required), "")
+    integers = [name for name in options if OPTIONS[name].field == "integers"]
+    defaults = _ROUTE_DEFAULTS.get(route, {})
+    return QueryParser(ROUTE_NOUNS[route], tuple(options), level, required=required, integers=integers, **defaults)
 
 
 def _split(query: str) -> dict[str, str]:
@@ -367,10 +324,6 @@ def _matching[T](pattern: str, complaint: str, convert: Callable[[str], T], name
 
 
 _non_negative_integer = partial(_matching, _NUMBER, "is not a non-negative integer", int)
-# An unescaped plus sign has been decoded as a space.
-_integer = partial(_matching, "[-+ ]?(0|[1-9][0-9]*)", "is not an integer", int)
-_boolean = partial(_matching, "true|false", "is neither true nor false", lambda text: text == "true")
-_idempotency = partial(_matching, "required|auto|logged", "is not one of required, auto, logged", str)
 _change_id = partial(_matching, "[A-Za-z0-9._~-]{1,64}", "is not 1 to 64 letters, digits or characters of -._~", str)
 
 
@@ -386,44 +339,41 @@ def _time_ms(name: str, text: str) -> int:
     raise invalid_parameter(name, f"{text!a:.40} is not a time with a zone, such as 2030-01-31T12:00:00Z")
 
 
-def _snapshot(text: str) -> str:
+def _snapshot(name: str, text: str) -> str:
     if text in (NEW_SNAPSHOT, "false") or ListingSnapshot.from_id(text):
         return "" if text == "false" else text
-    raise invalid_parameter(
-        "snapshot", f"{text!a:.40} is not true, false, or the `snapshot` field of the previous page"
-    )
+    raise invalid_parameter(name, f"{text!a:.40} is not true, false, or the `snapshot` field of the previous page")
 
 
-def _depth(text: str) -> int:
-    if (depth := _non_negative_integer("depth", text)) > DEPTH_MAX:
-        raise invalid_parameter("depth", f"{depth} is above the maximum of {DEPTH_MAX}")
+def _depth(name: str, text: str) -> int:
+    if (depth := _non_negative_integer(name, text)) > DEPTH_MAX:
+        raise invalid_parameter(name, f"{depth} is above the maximum of {DEPTH_MAX}")
     return depth
 
 
-def _replica_count(text: str) -> int | str:
+def _replica_count(name: str, text: str) -> int | str:
     return int(text) if re.fullmatch(_NUMBER, text) else text  # validation.replicas() checks any other text.
 
 
-_PARSERS: dict[str, Callable[[str], Any]] = {
-    "consistency": validation.level,
-    "r": _replica_count,
-    "w": _replica_count,
-    "timeout": parse_timeout,
-    "ttl": parse_ttl,
-    "max-staleness": lambda text: validation.max_staleness_s(duration_ms("max-staleness", text)),
-    **dict.fromkeys(("prefix", "after", "start", "end", "delimiter", "cursor", "retry_at", "accept_loss"), str),
-    **dict.fromkeys(("without", "without-zone"), lambda text: tuple(text.split(","))),
+_PARSERS: dict[str, Callable[[str, str], Any]] = {
+    "text": lambda _, text: text,
+    "list": lambda _, text: tuple(text.split(",")),
+    "boolean": partial(_matching, "true|false", "is neither true nor false", lambda text: text == "true"),
+    # An unescaped plus sign has been decoded as a space.
+    "integer": partial(_matching, "[-+ ]?(0|[1-9][0-9]*)", "is not an integer", int),
+    "non-negative integer": _non_negative_integer,
+    "version": _version,
+    "time": _time_ms,
+    "key": lambda _, text: validation.key(text.encode()),
+    "level": lambda _, text: validation.level(text),
+    "replica count": _replica_count,
+    "timeout": lambda _, text: parse_timeout(text),
+    "ttl": lambda _, text: parse_ttl(text),
+    "staleness": lambda name, text: validation.max_staleness_s(duration_ms(name, text)),
+    "limit": lambda name, text: validation.limit(_non_negative_integer(name, text)),
     "depth": _depth,
-    "limit": lambda text: validation.limit(_non_negative_integer("limit", text)),
-    **{name: partial(_boolean, name) for name in ("values", "reverse", "versions", "different", "details", "problems")},
-    **{name: partial(_boolean, name) for name in ("keep-ttl", "all", "saved", "heartbeat", "progress", "release")},
-    "literal": partial(_boolean, "literal"),
-    **{name: partial(_version, name) for name in ("at-least", "newer-than", "before", "version")},
-    **{name: partial(_time_ms, name) for name in ("at", "since")},
-    **{name: partial(_non_negative_integer, name) for name in ("retry_after_ms", "partition")},
-    "idempotency": partial(_idempotency, "idempotency"),
-    "change_id": partial(_change_id, "change_id"),
     "snapshot": _snapshot,
-    "key": lambda text: validation.key(text.encode()),
+    "idempotency": partial(_matching, "required|auto|logged", "is not one of required, auto, logged", str),
+    "change id": _change_id,
 }
-"""For each query parameter, the function that converts and validates its percent-decoded text."""
+"""For each kind of query parameter, the function that converts and validates it, given its name and decoded text."""

@@ -2,7 +2,7 @@
 
 The document combines the template openapi.json, the generated request body schemas, and the limits of the node and its
 cluster. For an atomic operation, the template has only the texts, and the rest comes from the table in
-kvstore/api/operations.py.
+kvstore/api/operations.py. The query parameters come from options.toml, for the route that an operation's `query` names.
 
 Reusable fragments are defined under `parts` in the template, or by _computed_parts(). An object with `"use": NAME`, in
 the template or in a generated schema, is replaced by the fragment of that name. The object's other fields override
@@ -14,9 +14,10 @@ from typing import Any
 
 import msgspec
 
-from kvstore.api.operations import ATOMIC, CHANGES, NEVER, OperationSpec
+from kvstore.api.operations import ATOMIC, OperationSpec
 from kvstore.cluster.model.consistency import Level, quorum_size
 from kvstore.server.http.handlers.reference.body_schemas import request_body_schemas
+from kvstore.server.http.parsing.options import options_of
 from kvstore.server.http.parsing.route_headers import headers_of
 from kvstore.server.http.responses.problems import CODES, OPENAPI_JSON
 from kvstore.server.metrics import VERSION
@@ -54,42 +55,37 @@ def _list_other_headers(document: JsonObject) -> None:
 
 
 def _atomic_path_item(spec: OperationSpec[Any], texts: JsonObject) -> JsonObject:
-    """Return the template of an atomic operation's path. `texts["parameters"]` describes each parameter by name."""
-
-    def parameter(name: str) -> JsonObject:
-        if name == "keep_ttl":
-            return {"use": "keep ttl"}
-        is_required = name == spec.required
-        schema: JsonObject = {"type": "integer"} if name in spec.integers else {"use": "time to live"}
-        if is_required and name == "ttl":
-            schema = {"anyOf": [schema, {"const": NEVER}]}
-        description = texts["parameters"][name]
-        return {"name": name, "in": "query", "required": is_required, "schema": schema, "description": description}
-
-    levels = ("change level", "change id", "retry after", "retry at") if spec in CHANGES else ("strong",)
-    conditions = ("write if match", "write if none match", "write if unmodified", "write fence", "write turn")
-    common = ({"use": name} for name in (*conditions, *levels, "w", "timeout", "idempotency key", "idempotency"))
-    post = {"operationId": spec.name, "tags": ["Atomic operations and transactions"], "summary": texts["summary"]}
-    post["description"] = texts["description"]
-    post["parameters"] = [*map(parameter, (*spec.integers, *spec.options)), *common]
+    """Return the template of an atomic operation's path."""
+    headers = ("write if match", "write if none match", "write if unmodified", "write fence", "write turn")
+    post = {"operationId": spec.name, "tags": ["Atomic operations and transactions"], "query": spec.name} | texts
+    post["parameters"] = [{"use": name} for name in (*headers, "idempotency key")]
     if spec.has_value:
         post["requestBody"] = {"content": {"use": "any media type"}}
     response = "incremented" if spec.result == "number" else "edited"
-    post |= {"responses": {"200": {"use": response}}, "x-example": texts["x-example"]}
+    post["responses"] = {"200": {"use": response}}
     return {"parameters": [{"use": "rest of path", "name": "key"}], "post": post}
 
 
 def _path_item(template: JsonObject) -> JsonObject:
     """Return the OpenAPI entry for one path.
 
-    HEAD is a copy of GET whose id ends in `Head`, and every method gets the error responses.
+    HEAD is a copy of GET whose id ends in `Head`, and every method gets its query parameters and the error responses.
     """
     operations = {name: operation for name, operation in template.items() if name != "parameters"}
     for operation in operations.values():
+        if route := operation.pop("query", ""):
+            operation["parameters"] = [*_query_parameters(route), *operation.get("parameters", ())]
         operation["responses"] |= {key: {"$ref": "#/components/responses/Problem"} for key in ("4XX", "default")}
     if "get" in operations:
         operations["head"] = operations["get"] | {"operationId": operations["get"]["operationId"] + "Head"}
     return {"parameters": template.get("parameters", [])} | operations
+
+
+def _query_parameters(route: str) -> list[JsonObject]:
+    return [
+        {"name": name, "in": "query", "required": usage.required, "schema": usage.schema, "description": usage.text}
+        for name, usage in options_of(route).items()
+    ]
 
 
 def _computed_parts(value_bytes_max: int, n: int, partitions: int) -> JsonObject:

@@ -17,7 +17,7 @@ from kvstore.cluster.coordination.reading.key_reader import KeyReader
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, TimedOut, Unknown
 from kvstore.cluster.monitors.disk import RESERVE_BYTES
-from kvstore.server.http.responses.problems import OPENAPI_JSON
+from kvstore.server.http.handlers.reference.document import build_document
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
 from tests.integration.kvstore.server.http.probes import wait_until
 from tests.integration.kvstore.server.http.raw_http import RawResponse, send
@@ -34,15 +34,15 @@ def example_requests() -> Iterator[tuple[str, str, str, bytes]]:
     curl = argparse.ArgumentParser()
     curl.add_argument("-H", action="append", default=[])
     curl.add_argument("-d", "--data-binary", dest="d", default="")
-    for path, operations in json.loads(OPENAPI_JSON)["paths"].items():
+    for path, operations in build_document(1 << 20, 3, 64)["paths"].items():
         for method, operation in operations.items():
-            if "x-example" in operation and path not in ("/v1/watch", "/v1/observe/{name}"):
+            if method not in ("parameters", "head") and path not in ("/v1/watch", "/v1/observe/{name}"):
                 words = shlex.split(
                     operation["x-example"]["curl"].replace("$TOKEN", "t" * 22).replace('"1m"', '"100ms"')
                 )
                 options, others = curl.parse_known_args(words)
                 target = next(word for word in others if word.startswith("http://")).partition(":7001")[2]
-                if "timeout" in str(operations.get("parameters")) + str(operation.get("parameters")):
+                if any(parameter["name"] == "timeout" for parameter in operation.get("parameters", ())):
                     target += f"{'&' if '?' in target else '?'}timeout=300ms" * ("timeout=" not in target)
                 yield method.upper(), target, "".join(f"{line}\r\n" for line in options.H), options.d.encode()
 

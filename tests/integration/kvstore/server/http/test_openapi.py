@@ -33,19 +33,15 @@ async def test_every_served_path_is_described(node: HttpNode) -> None:
     }
 
 
-async def test_described_query_parameters_are_the_accepted_ones(node: HttpNode) -> None:
-    document = (await node.request("GET", "/openapi.json")).json
-    for path, method in (("/v1/kv/{key}", "get"), ("/v1/kv/{key}", "put"), ("/v1/kv", "get"), ("/v1/batch", "post"),
-                         ("/v1/cluster/partitions", "get"), ("/livez", "get"), ("/v1/locks/{name}", "get"),
-                         ("/v1/locks/{name}", "post"), ("/v1/locks", "get"), ("/v1/votes/{name}", "get"),
-                         ("/v1/votes/{name}", "post"), ("/v1/elections/{name}", "get")):  # fmt: skip
-        described = document["paths"][path][method].get("parameters", [])
-        names = {parameter["name"] for parameter in described if parameter["in"] == "query"}
-        headers = {"Content-Type": "application/json"} if method == "post" else {}
-        concrete = path.replace("{key}", "k").replace("{name}", "n")
-        rejected = await node.request(method.upper(), concrete + "?nonsense=1", headers=headers)
-        known = rejected.json["detail"].partition("it accepts: ")[2].rstrip(".")
-        assert set(known.split(", ")) - {"no parameters"} == names
+async def test_described_query_parameters_are_the_accepted_and_required_ones(node: HttpNode) -> None:
+    for path, operations in (await node.request("GET", "/openapi.json")).json["paths"].items():
+        routes, _ = node.server.routes.find(path)
+        assert routes, path
+        for method, route in routes.items():
+            described = [each for each in operations[method.lower()].get("parameters", ()) if each["in"] == "query"]
+            assert tuple(each["name"] for each in described) == route.query_parser._names, (method, path)
+            required = {each["name"] for each in described if each["required"]}
+            assert required == {route.query_parser._required} - {""}, (method, path)
 
 
 @pytest.mark.parametrize(
