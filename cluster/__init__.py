@@ -4,6 +4,7 @@ Start reading at node.py, whose ClusterNode is the interface to the server, and 
 components fit together. The subpackages form layers, and each imports only from the layers below it:
 
     identity                                                   which cluster the node belongs to (it uses node.py)
+    commands                                                   the pipeline that every write of a client passes
     outbox                                                     weak increments and appends that wait for a quorum
     history                                                    policies for prefixes, and the history of keys
     tokens                                                     every member's copy of the token table

@@ -12,6 +12,10 @@ from functools import partial
 from random import Random
 from typing import cast
 
+from kvstore.cluster.commands.execution import Executor
+from kvstore.cluster.commands.node_access import NodeAccess
+from kvstore.cluster.commands.pipeline import Pipeline
+from kvstore.cluster.commands.retries.service import Retries
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.fencing.fence_guard import FenceGuard
@@ -67,7 +71,7 @@ from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
-from kvstore.cluster.routing import RequestRouter
+from kvstore.cluster.routing import ReadRouter
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import Tasks
@@ -238,12 +242,21 @@ class NodeComponents(ABC):
         )
         self.quotas = QuotaLedger(self.services, self.policies)
         guard = QuotaGuard(self.services, self.coordinator, self.sizes, self.quotas)
-        self.router = RequestRouter(
-            self.services, self.coordinator, self.transactions, self.policies, guard, self.hints_bytes_max
+        executor = Executor(
+            self.services,
+            self.coordinator,
+            self.transactions,
+            self.policies,
+            self.quotas,
+            lambda request: self.pipeline.deliver(request),  # noqa: PLW0108 - the pipeline does not exist yet
+            self.hints_bytes_max,
         )
+        self.outbox = executor.outbox
+        self.router = ReadRouter(self.services, self.coordinator, self.outbox)
         forget_reads = self.router.bounded_reads.forget_everywhere
         self.history = HistoryService(self.services, self.policies, self.locks.registers.keys, forget_reads)
-        self.outbox = self.router.outbox
+        node = NodeAccess(self.services, self.coordinator, self.router, self.outbox.progress)
+        self.pipeline: Pipeline = Pipeline(node, executor, Retries(node, self.history), self.policies, guard)
         read = cast(ReadFunction, self.router.read)  # Only a fenced read has further outcomes.
         self.listings = OutboxListings(self.outbox, self.lister, read)
         self.snapshot_listings = SnapshotListings(

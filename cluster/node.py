@@ -1,7 +1,7 @@
 """ClusterNode, the interface between the cluster package and the server that runs a node.
 
 This module has the node's lifecycle (load, start, topology changes, drain) and its entry points. Client requests enter
-through `router` (routing.py) and, for listings, `listings`. Requests from other nodes enter through `on_request`
+through `pipeline` (writes), `router` (reads) and `listings`. Requests from other nodes enter through `on_request`
 (dispatch.py). assembly.py builds the node's components.
 """
 

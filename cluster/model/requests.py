@@ -61,6 +61,7 @@ class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 ALWAYS = Condition()
+IF_ABSENT = Condition(ConditionKind.IF_ABSENT)
 
 FENCES_MAX = 100
 """The maximum number of locks for which one key stores fencing tokens.

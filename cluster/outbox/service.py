@@ -97,7 +97,7 @@ class Outbox:
         if health.flags and (rejection := self._rejection()) is not None:
             on_outcome(rejection)
         elif key.startswith(self._policies.prefixes) and self._policies.table.policy_of(key).keep_versions:
-            on_outcome(self._enforcer.history_violation(key))
+            on_outcome(self._enforcer.weak_write_violation(key))
         elif not health.flags and (state := self._own_state(key)) is not None:
             # The state may not be on disk yet, but it gets there no later than the change.
             self._add(request, deadline_s, None, on_outcome, ReadOk(visible_record(state.record), 1, ()), charge)

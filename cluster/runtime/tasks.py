@@ -5,7 +5,7 @@ task is started through a Tasks object, which keeps a reference, logs a failure 
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any
 
@@ -91,6 +91,18 @@ class Tasks:
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
         return task
+
+    def report(self, work: Callable[[], Awaitable[Any]], on_outcome: Callable[[Any], None], name: str) -> None:
+        """Start `work` as a background task, and pass its result or its exception to `on_outcome`."""
+
+        async def run() -> None:
+            try:
+                outcome = await work()
+            except Exception as error:
+                outcome = error
+            on_outcome(outcome)
+
+        self.spawn(run(), name)
 
     def keep_running(
         self, task: asyncio.Task[Any] | None, work: Callable[[], Coroutine[Any, Any, Any]], name: str

@@ -47,7 +47,7 @@ class TxnIdempotencyKey(Struct, frozen=True):
     The stored result of the request can then live on the same replicas as the request's first key.
     """
     versioned_fingerprint: bytes = b""
-    """The fingerprint again, which the HTTP layer compares. It is empty if the request has a request id."""
+    """The fingerprint again, which a replay compares. It is empty if the request has a request id."""
     created_ms: int = 0
     """The time at which the client generated the key, if the key contains it. steps.py says what for."""
     earlier_record_id: bytes | None = None
@@ -118,11 +118,6 @@ class TransactionRequest(Struct, frozen=True):
         return keys
 
     @property
-    def only_deletes(self) -> bool:
-        """Return True if the request is a single delete, which could also run as a plain write."""
-        return [operation.action for _, operation in self.operations] == [SetAction(None)]
-
-    @property
     def deleted_keys(self) -> list[bytes]:
         actions = ((key, operation.action) for key, operation in self.operations)
         return [key for key, action in actions if isinstance(action, SetAction) and action.value is None]
@@ -171,7 +166,7 @@ class TxnKeyReused(Struct, frozen=True):
     """Reports that an idempotency key seems to have been used for a different request. This attempt wrote nothing.
 
     Only the first fingerprint field was compared, in which 0.6.0 and earlier stored an obsolete hash. The request can
-    therefore still be a true retry. The HTTP layer decides that.
+    therefore still be a true retry. commands/retries/replays.py decides that.
     """
 
     stored_outcome: TxnOutcome

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from msgspec import Struct, UnsetType
 
 from kvstore import values
-from kvstore.api.headers.sessions import SessionVersions
 from kvstore.backends.events import EventBatch, Freshness
 from kvstore.cluster.model.locks.outcomes import BreakResult
+from kvstore.cluster.model.sessions import SessionVersions
 from kvstore.errors import KvstoreError
 
 if TYPE_CHECKING:

@@ -1,11 +1,11 @@
-"""The asynchronous session. The versions that a session tracks are kept in kvstore/api/headers/sessions.py."""
+"""The asynchronous session. The versions that a session tracks are kept in cluster/model/sessions.py."""
 
-from kvstore.api.headers.sessions import NEW, SessionVersions
 from kvstore.backends.arguments import optional, to_text
 from kvstore.backends.store import StoreOpener
 from kvstore.client.methods.batches import AsyncBatches
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.prefixes import AsyncListings
+from kvstore.cluster.model.sessions import NEW, SessionVersions
 from kvstore.errors import BadRequest
 from kvstore.values import Consistency
 

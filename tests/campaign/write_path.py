@@ -11,11 +11,11 @@ from tests.simulation.faults import BY_NAME
 from tests.specification.mutants import FILES, Mutant, load
 
 SOURCE = (
-    *(f"cluster/{name}" for name in ("routing", "protocol/", "replica/", "transactions/", "outbox/", "quotas/")),
+    *(f"cluster/{name}" for name in ("commands/", "protocol/", "replica/", "transactions/", "outbox/", "quotas/")),
     *(f"cluster/coordination/{name}" for name in ("coordinator", "forwarding/", "writing/", "weak_writing/")),
     *(f"cluster/history/{name}" for name in ("enforcement", "lease")),
     *(f"cluster/model/{name}" for name in ("operations", "intents", "outbox", "quotas", "consistency_policies")),
-    *(f"kvstore/server/http/{name}" for name in ("idempotency/", "pipeline/", "handlers/keys/")),
+    *(f"kvstore/server/http/{name}" for name in ("handlers/commands/", "pipeline/", "handlers/keys/")),
     *(f"kvstore/server/http/handlers/multi_key/{name}" for name in ("batch", "txn", "prefixes")),
     *(f"kvstore/server/http/parsing/{name}" for name in ("conditions", "policy_defaults", "route_headers")),
     "kvstore/api/idempotency/",

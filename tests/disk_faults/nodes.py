@@ -24,6 +24,7 @@ from tests.disk_faults.model import KEYS, PREFIX, WrongResult
 from tests.disk_faults.processes import Process
 from tests.disk_faults.world import Violation, World, until
 from tests.specification.stores.network import HOST
+from tests.support import commands
 
 VICTIM, SURVIVOR, LAGGARD = range(3)
 """The victim has the faulty disk. The survivor has every write, and the laggard may have missed the latest ones."""
@@ -102,7 +103,7 @@ class Nodes:
         if (process := self._coordinator(KEYS.index(key))) is None:
             return False
         request = WriteRequest(key, value, "", Level.STRONG, self._quorum, REQUEST_TIMEOUT_S, condition)
-        outcome = await process.call(lambda node: node.router.write(request))
+        outcome = await process.call(lambda node: commands.submit(node, request))
         self.world.trace(f"write {key[:5]}: {outcome}")
         if isinstance(outcome, WriteOk):
             if condition.kind is ConditionKind.IF_ABSENT:

@@ -11,6 +11,7 @@ from kvstore.tools.verify.history import Invocation, OperationKind
 from tests.simulation.clients import SimulatedClient, text_of
 from tests.simulation.history import Violation
 from tests.simulation.machine import ConnectionBroken
+from tests.support import commands
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld
@@ -50,7 +51,7 @@ class BoundedClient(SimulatedClient):
         call = self._begin(kind, key, host, value=value, ttl=ttl_ms / 1000)
         data, timeout_s = value.encode() if value else None, self.options.timeout_s
         request = WriteRequest(key.encode(), data, "", Level.STRONG, majority(self.n), timeout_s, ttl_ms=ttl_ms)
-        outcome = await self.call(host, lambda node: node.router.write(request), timeout_s)
+        outcome = await self.call(host, lambda node: commands.submit(node, request), timeout_s)
         if isinstance(outcome, WriteOk):
             recorder.ok(call, version=outcome.version)
         else:

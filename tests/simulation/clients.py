@@ -42,6 +42,7 @@ from kvstore.storage.request_log import RequestId
 from tests.simulation.history import ClientOperation, Violation
 from tests.simulation.loop import WALL_START_MS
 from tests.simulation.machine import CONNECTION_BROKEN, ConnectionBroken, ConnectionRefused
+from tests.support import commands
 from tests.support.uuids import uuid7
 
 if TYPE_CHECKING:
@@ -317,10 +318,10 @@ class SimulatedClient:
         if level is Level.STRONG and self.options.request_ids and self.random.random() < self.options.request_ids:
             operation.has_request_id = True
             outcome = await self.call_with_retries(
-                host, lambda node, request_id: node.router.write(replace(request, request_id=request_id))
+                host, lambda node, request_id: commands.submit(node, replace(request, request_id=request_id))
             )
         else:
-            outcome = await self.call(host, lambda node: node.router.write(request), self.options.timeout_s)
+            outcome = await self.call(host, lambda node: commands.submit(node, request), self.options.timeout_s)
         self._finish_write(operation, host, outcome, condition)
         return operation
 
@@ -447,7 +448,7 @@ class SimulatedClient:
 
 async def write_singly(node: ClusterNode, requests: list[WriteRequest]) -> list[Any]:
     """Start the writes in one event loop iteration, so that they can share their messages."""
-    return await asyncio.gather(*map(node.router.write, requests))
+    return await asyncio.gather(*(commands.submit(node, request) for request in requests))
 
 
 async def write_batch(node: ClusterNode, requests: Sequence[WriteRequest]) -> list[WriteOutcome]:
@@ -463,7 +464,7 @@ async def write_batch(node: ClusterNode, requests: Sequence[WriteRequest]) -> li
         if len(outcomes) == len(requests):
             ended.set_result(None)
 
-    node.router.begin_writes(requests, requests[0].timeout_s, on_outcomes)
+    commands.begin_group(node, requests, requests[0].timeout_s, on_outcomes)
     await ended
     return [outcomes[index] for index in range(len(requests))]
 

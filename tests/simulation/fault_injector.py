@@ -17,6 +17,7 @@ from kvstore.cluster.model.requests import WriteRequest
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.storage.log_finding import LOG_IN_DOUBT_METADATA
 from tests.simulation.machine import PLENTY_BYTES, RESERVE_BYTES, Machine, NodeProcess
+from tests.support import commands
 from tests.support.memory_engine import MemoryDirectory
 
 if TYPE_CHECKING:
@@ -252,7 +253,7 @@ class FaultInjector:
             key = f"k{random.randrange(self._options.keys)}".encode()
             level = random.choice(list(Level))
             request = WriteRequest(key, b"of a copy", "", level, majority(3) if level is Level.STRONG else 1, 1.0)
-            self._loop.create_task(clone.node.router.write(request), context=clone.lifetime.context.copy())
+            self._loop.create_task(commands.submit(clone.node, request), context=clone.lifetime.context.copy())
 
     async def _change_release(self, random: Random) -> None:
         """Upgrade the member that runs the previous release, or roll one back if there is none."""

@@ -21,6 +21,8 @@ from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressReque
 from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.held_changes import HeldChanges
 from kvstore.client.mirrors.subscription import Subscription
+from kvstore.cluster.commands.command import Kind
+from kvstore.cluster.commands.execution import Executor
 from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.fencing.granted_fences import GrantedFences
 from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites
@@ -67,7 +69,6 @@ from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.record_cache import RecordCache
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.states import KeyStates
-from kvstore.cluster.routing import RequestRouter
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.snapshots.open_snapshots import ReplicaSnapshot
@@ -805,16 +806,16 @@ MUTANTS = (
     ),
     Mutant(
         "history-skipped-in-single-writes",
-        "begin_write(), which the HTTP handlers call, follows the policy of the key.",
+        "The shortcut for plain writes follows the policy of the key.",
         "An acknowledged change has no entry.",
-        lambda: [patch.object(RequestRouter, "begin_write", mutant_patches.begin_write_without_policies)],
+        lambda: [patch.object(Executor, "is_direct", lambda _, command: command.kind is Kind.WRITE)],
         HISTORY,
     ),
     Mutant(
         "history-skipped-in-batches",
         "The writes of a batch follow the policies of their keys.",
         "An acknowledged change has no entry.",
-        lambda: [patch.object(RequestRouter, "begin_writes", mutant_patches.write_batch_without_policies)],
+        lambda: [patch.object(Executor, "split", lambda _, operations, indexes: (indexes, []))],
         HISTORY,
     ),
     Mutant(

@@ -25,6 +25,7 @@ from tests.simulation.clients import SimulatedClient, text_of, write_batch
 from tests.simulation.history import Violation
 from tests.simulation.loop import WALL_START_MS
 from tests.simulation.machine import CONNECTION_REFUSED, ConnectionBroken
+from tests.support import commands
 
 PREFIX = "history/"
 KEYS = [f"{PREFIX}{name}" for name in "abc"]
@@ -97,15 +98,15 @@ class HistoryClient(SimulatedClient):
                 for key, value in values.items()
             ]
             request = TransactionRequest(operations, majority(self.n), timeout_s)
-            outcome = await self.call(host, lambda node: node.router.transact(request), timeout_s)
+            outcome = await self.call(host, lambda node: commands.submit(node, request), timeout_s)
         else:
             (write,) = self._writes(values)
             if self.random.random() < self.options.request_ids:
                 outcome = await self.call_with_retries(
-                    host, lambda node, request_id: node.router.write(replace(write, request_id=request_id))
+                    host, lambda node, request_id: commands.submit(node, replace(write, request_id=request_id))
                 )
             else:
-                outcome = await self.call(host, lambda node: node.router.write(write), timeout_s)
+                outcome = await self.call(host, lambda node: commands.submit(node, write), timeout_s)
         self._end_change(call, values, outcome)
 
     async def change_in_a_batch(self, values: Values) -> None:
@@ -181,7 +182,7 @@ class HistoryClient(SimulatedClient):
         request = TransactionRequest(reads, majority(self.n), timeout_s)
 
         async def read_keys(node: ClusterNode) -> Values:
-            match await node.router.transact(request):
+            match await commands.submit(node, request):
                 case TxnCompleted(TxnApplied(results)):
                     records = [result.returned_value for result in results]
                     return {key: record and text_of(record.value) for key, record in zip(KEYS, records, strict=True)}

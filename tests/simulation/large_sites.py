@@ -14,6 +14,7 @@ from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
 from tests.simulation.options import SimulationOptions
 from tests.simulation.world import SimulatedWorld
+from tests.support import commands
 
 OPTIONS = SimulationOptions(
     nodes=6, sites=3, clients=0, partitions=16, duration_s=600.0, delay_s=0.03, anti_entropy_interval_s=20.0
@@ -51,7 +52,7 @@ class SiteClient(SimulatedClient):
 
     async def put_there(self, key: bytes, value: bytes, level: Level) -> None:
         request = WriteRequest(key, value, "", level, 2 if level is Level.STRONG else 1, 4.0)
-        assert isinstance(await self.call(THERE, lambda node: node.router.write(request), 4.0), WriteOk)
+        assert isinstance(await self.call(THERE, lambda node: commands.submit(node, request), 4.0), WriteOk)
 
     async def locally(self, work: Callable[[Any], Any], expected: type) -> Any:
         began_s = self.loop.time()
@@ -63,13 +64,13 @@ class SiteClient(SimulatedClient):
     async def put(self, key: bytes) -> None:
         self.values[key] = b"%d" % next(_NUMBERS)
         await self.locally(
-            lambda node: node.router.write(WriteRequest(key, self.values[key], "", Level.WEAK, 1, 4.0)), WriteOk
+            lambda node: commands.submit(node, WriteRequest(key, self.values[key], "", Level.WEAK, 1, 4.0)), WriteOk
         )
 
     async def increment(self, key: bytes) -> None:
         async def begin(node: Any) -> Any:
             outcome = self.loop.create_future()
-            node.router.begin_change(ChangeRequest(key, AddAction("1"), 0, Level.WEAK, 4.0), outcome.set_result)
+            commands.begin(node, ChangeRequest(key, AddAction("1"), 0, Level.WEAK, 4.0), outcome.set_result)
             return await outcome
 
         await self.locally(begin, OperationResult)

@@ -23,6 +23,7 @@ from tests.simulation.mirror_clients import MirrorClient
 from tests.simulation.mirror_store import MirrorStore
 from tests.simulation.options import SimulationOptions
 from tests.simulation.world import Script, SimulatedWorld
+from tests.support import commands
 
 OPTIONS = SimulationOptions(clients=0, anti_entropy_interval_s=20.0, catches_up=False)
 KEY = "k0"
@@ -273,7 +274,7 @@ async def list_at_a_slower_clock(world: SimulatedWorld) -> None:
     await world.wait_until(lambda: not world.member_activity(), WITHIN_S, "all members are healthy")
     mirror = MirrorClient(world, "m0", 0, MIRROR_HOST, "k")
     request = WriteRequest(KEY.encode(), b"expiring", "", Level.STRONG, 3, WITHIN_S, ttl_ms=2_000)
-    await mirror.call(0, lambda node: node.router.write(request), WITHIN_S)
+    await mirror.call(0, lambda node: commands.submit(node, request), WITHIN_S)
     world.machines[MIRROR_HOST].clock.skew_ms = 2_000
     for machine in world.machines:
         machine.highest_skew_ms = 2_000

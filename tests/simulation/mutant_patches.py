@@ -43,7 +43,6 @@ from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
 from kvstore.cluster.replica.filters.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
-from kvstore.cluster.routing import RequestRouter
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.snapshots.open_snapshots import ReplicaSnapshot
@@ -312,14 +311,6 @@ def finish_with_own_time(self: PreparedChange, time_ms: int, *arguments: Any, **
 
 def record_first_key_only(self: PolicyEnforcer, keys: Sequence[bytes], *arguments: Any) -> Any:
     return _recording(self, keys[:1], *arguments)
-
-
-def begin_write_without_policies(self: RequestRouter, request: Any, on_outcome: Any, author: Any = None) -> None:
-    self._coordinator.begin_writes([request], request.timeout_s, lambda outcomes: on_outcome(outcomes[0][1]))
-
-
-def write_batch_without_policies(self: RequestRouter, *arguments: Any) -> None:
-    self._coordinator.begin_writes(*arguments[:3])
 
 
 def prepare_every_delete(self: History, before: Record | None, after: Record, author: Any, **options: Any) -> Any:

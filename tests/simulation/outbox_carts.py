@@ -14,6 +14,7 @@ from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
 from tests.simulation.outbox_clients import change_at
 from tests.simulation.world import SimulatedWorld
+from tests.support import commands
 
 OPTIONS = replace(outbox_sessions.OPTIONS, partitions=4, delay_s=0.01)
 CLIENTS = 3
@@ -62,10 +63,10 @@ class CartClient(SimulatedClient):
     async def _delete(self, key: bytes) -> bool:
         if self.random.random() < 0.2:
             transaction = TransactionRequest([(key, AtomicOperation(SetAction(None)))], 2, TIMEOUT_S)
-            outcome = await self._send(lambda node: node.router.transact(transaction))
+            outcome = await self._send(lambda node: commands.submit(node, transaction))
             return isinstance(outcome, TxnCompleted) and isinstance(outcome.result, TxnApplied)
         request = WriteRequest(key, None, "", *self._level(), TIMEOUT_S)
-        return isinstance(await self._send(lambda node: node.router.write(request)), WriteOk)
+        return isinstance(await self._send(lambda node: commands.submit(node, request)), WriteOk)
 
     async def delete_while_delivery_stalls(self, after_s: float) -> None:
         """Stall the delivery's transaction, as a slow peer would, until a weak delete has been acknowledged."""
@@ -81,7 +82,7 @@ class CartClient(SimulatedClient):
         assert await self._append("cart", b"old")
         await asyncio.sleep(after_s)
         request = WriteRequest(b"cart", None, "", Level.WEAK, 1, TIMEOUT_S)
-        assert isinstance(await self._send(lambda node: node.router.write(request)), WriteOk)
+        assert isinstance(await self._send(lambda node: commands.submit(node, request)), WriteOk)
         is_deleted.set()
 
     async def cut_off_nodes(self) -> None:

@@ -21,6 +21,7 @@ from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
 from tests.simulation.machine import ConnectionBroken
 from tests.simulation.operators import Operator
+from tests.support import commands
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld
@@ -42,7 +43,7 @@ class Change:
 
 async def change_at(node: ClusterNode, key: str, action: Any, ttl_ms: int = 0, timeout_s: float = 4.0) -> Any:
     outcome = asyncio.get_running_loop().create_future()
-    node.router.begin_change(ChangeRequest(key.encode(), action, ttl_ms, Level.WEAK, timeout_s), outcome.set_result)
+    commands.begin(node, ChangeRequest(key.encode(), action, ttl_ms, Level.WEAK, timeout_s), outcome.set_result)
     return await outcome
 
 

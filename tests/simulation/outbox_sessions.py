@@ -12,6 +12,7 @@ from tests.simulation.history import Violation
 from tests.simulation.options import SimulationOptions
 from tests.simulation.outbox_clients import change_at
 from tests.simulation.world import SimulatedWorld
+from tests.support import commands
 
 OPTIONS = SimulationOptions(
     clients=0, partitions=16, duration_s=600.0, delay_s=0.03, anti_entropy_interval_s=20.0, sweep_every_s=5.0
@@ -48,7 +49,7 @@ class SessionClient(SimulatedClient):
         await self.cut_off(OWNER)
         provisional = await self.increment()
         request = WriteRequest(self.key, b"10", "", Level.STRONG, 2, TIMEOUT_S)
-        earlier = await self.call(PRIMARY, lambda node: node.router.write(request), TIMEOUT_S)
+        earlier = await self.call(PRIMARY, lambda node: commands.submit(node, request), TIMEOUT_S)
         assert earlier.version > provisional
         self.world.network.heal_all()
         delivered = self.loop.create_future()

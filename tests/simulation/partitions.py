@@ -19,6 +19,7 @@ from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnComplet
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
 from tests.simulation.lock_clients import ClientConnection
+from tests.support import commands
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld
@@ -38,7 +39,7 @@ class _Client(SimulatedClient):
     async def put(self, host: int, key: str, value: bytes | None, level: Level = Level.STRONG) -> Any:
         needed = majority(self.n) if level is Level.STRONG else 1
         request = WriteRequest(key.encode(), value, "", level, needed, self.options.timeout_s)
-        return await self.send(host, lambda node: node.router.write(request))
+        return await self.send(host, lambda node: commands.submit(node, request))
 
     async def get(self, host: int, key: str) -> Any:
         request = ReadRequest(key.encode(), Level.STRONG, majority(self.n), self.options.timeout_s)

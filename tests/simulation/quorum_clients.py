@@ -36,6 +36,7 @@ from tests.simulation.clients import SimulatedClient, text_of, write_batch
 from tests.simulation.history import ClientOperation, Violation
 from tests.simulation.machine import ConnectionBroken
 from tests.simulation.transaction_clients import NOT_APPLIED
+from tests.support import commands
 from tests.support.snapshot_listings import snapshot_page
 
 if TYPE_CHECKING:
@@ -117,10 +118,10 @@ class QuorumClient(SimulatedClient):
         elif level is Level.STRONG and self.random.random() < self.options.request_ids:
             begun[0][0].has_request_id = True
             result = await self.call_with_retries(
-                host, lambda node, request_id: node.router.write(replace(requests[0], request_id=request_id))
+                host, lambda node, request_id: commands.submit(node, replace(requests[0], request_id=request_id))
             )
         else:
-            result = await self.call(host, lambda node: node.router.write(requests[0]), timeout_s)
+            result = await self.call(host, lambda node: commands.submit(node, requests[0]), timeout_s)
         for number, (operation, request) in enumerate(begun):
             outcome = result[number] if isinstance(result, list) else result
             self._finish(operation, request, host, epoch, outcome, atomic=condition is not ALWAYS)
@@ -156,7 +157,7 @@ class QuorumClient(SimulatedClient):
     async def _execute(self, host: int, operations: list[tuple[bytes, AtomicOperation]], needed: int) -> list[Any]:
         """Run a transaction, and return the outcome of each operation as that of a plain write."""
         request = TransactionRequest(operations, needed, self.options.timeout_s)
-        outcome = await self.call(host, lambda node: node.router.transact(request), request.timeout_s)
+        outcome = await self.call(host, lambda node: commands.submit(node, request), request.timeout_s)
         if isinstance(outcome, TxnCompleted) and isinstance(outcome.result, TxnApplied):
             return [WriteOk(result.version, 0, ()) for result in outcome.result.results]
         if isinstance(outcome, Unknown):

@@ -13,6 +13,7 @@ from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
 from tests.simulation.operators import Operator
 from tests.simulation.options import SimulationOptions
+from tests.support import commands
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld
@@ -59,6 +60,6 @@ async def transact_in_two_replica_sets(world: SimulatedWorld) -> None:
     await world.wait_until(is_streaming, 30.0, "all nodes use both replica sets", poll_s=0.01)
     world.network.isolate(staying)
     request = TransactionRequest([(key, AtomicOperation(SetAction(b"new"))) for key in (b"a", b"b")], 3, 2.0)
-    outcome = await operator.call(primary, lambda node: node.router.transact(request), request.timeout_s)
+    outcome = await operator.call(primary, lambda node: commands.submit(node, request), request.timeout_s)
     if not isinstance(outcome, Unknown):
         raise Violation(f"A replica has missed a transaction with w=3, but its outcome is {outcome}")

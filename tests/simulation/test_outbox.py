@@ -27,6 +27,7 @@ from tests.simulation.outbox_markers import member_is_replaced
 from tests.simulation.runner import run_seed
 from tests.simulation.scenarios import ONE_SPARE
 from tests.simulation.test_sites import HERE, LOCAL_S, Site, at_sites
+from tests.support import commands
 from tests.support.tiers import quick_first
 
 STORED = {
@@ -99,7 +100,7 @@ def test_late_delivery_neither_revives_a_window_nor_counts_in_the_next() -> None
 async def apply(site: Site, key: str, action: Any, ttl_ms: int = 0) -> None:
     """Run a strong operation at another site."""
     request = TransactionRequest([(key.encode(), AtomicOperation(action, ttl_ms=ttl_ms))], 2, 4.0)
-    assert isinstance((await site.send(lambda node: node.router.transact(request), 1)).result, TxnApplied)
+    assert isinstance((await site.send(lambda node: commands.submit(node, request), 1)).result, TxnApplied)
 
 
 @pytest.mark.parametrize("ttl_ms", quick_first(1, [0, 5_000, 100_000]))

@@ -15,6 +15,7 @@ from tests.simulation import outbox_carts
 from tests.simulation.runner import run_seed
 from tests.simulation.test_outbox import change, heal_and_deliver, node_of
 from tests.simulation.test_sites import HERE, LOCAL_S, Site, at_sites
+from tests.support import commands
 from tests.support.snapshot_listings import snapshot_page
 from tests.support.tiers import quick_first
 
@@ -97,7 +98,7 @@ def test_weak_delete_at_a_cut_off_site_cancels_only_the_earlier_changes() -> Non
         await change(site, "c/again", AppendAction(b"x", "", 10))
         await change(site, "c/kept")
         refused = WriteRequest(b"c/kept", None, "", Level.WEAK, 2, 4.0)
-        assert isinstance(await site.send(lambda node: node.router.write(refused)), ReplicasUnavailable)
+        assert isinstance(await site.send(lambda node: commands.submit(node, refused)), ReplicasUnavailable)
         assert isinstance(await site.put("c/kept", None), ReplicasUnavailable)
         machine = site.world.machines[HERE]
         machine.kill("to read the outbox from the disk")

@@ -18,12 +18,13 @@ from kvstore.storage.ranges import KeyRange
 from tests.simulation.clients import write_batch
 from tests.simulation.test_quotas import set_policy
 from tests.simulation.test_sites import Site, at_sites
+from tests.support import commands
 from tests.support.tiers import extended, quick_first
 
 
 async def increment_in_transaction(site: Site, number: int) -> None:
     operations = [(key, AtomicOperation(AddAction("1"))) for key in (b"site/count", b"site/%d" % number)]
-    await site.send(lambda node: node.router.transact(TransactionRequest(operations, 2, 4.0)), number % 3)
+    await site.send(lambda node: commands.submit(node, TransactionRequest(operations, 2, 4.0)), number % 3)
 
 
 @pytest.mark.parametrize("writes", ["contended transactions", "held transaction", "held put"])
@@ -67,7 +68,7 @@ async def write(site: Site, kind: str, key: str, host: int) -> Any:
         request = WriteRequest(key.encode(), b"large", "", Level.STRONG, 2, 4.0)
         return (await site.send(lambda node: write_batch(node, [request]), host))[0]
     transaction = TransactionRequest([(key.encode(), AtomicOperation(SetAction(b"large")))], 2, 4.0)
-    return await site.send(lambda node: node.router.transact(transaction), host)
+    return await site.send(lambda node: commands.submit(node, transaction), host)
 
 
 def write_at_returning_member(kind: str, policy: Policy, refusal: type, nodes: int = 3) -> None:

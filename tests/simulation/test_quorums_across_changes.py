@@ -16,6 +16,7 @@ from tests.integration.cluster.request_helpers import reject_as_overloaded
 from tests.simulation.operators import Operator
 from tests.simulation.runner import run_seed
 from tests.simulation.scenarios import ONE_SPARE, WITHIN_S
+from tests.support import commands
 
 OPTIONS = replace(ONE_SPARE, anti_entropy_interval_s=100.0, duration_s=600.0)
 KEYS = [b"moved/%d" % number for number in range(24)]
@@ -25,7 +26,7 @@ JOINING = 3
 class Client(Operator):
     async def put_all(self, host, value, level, needed):
         requests = [WriteRequest(key, value, "", level, needed, 4.0) for key in KEYS]
-        return [await self.call(host, lambda node, each=each: node.router.write(each), 4.0) for each in requests]
+        return [await self.call(host, lambda node, each=each: commands.submit(node, each), 4.0) for each in requests]
 
     async def get_all(self, host, needed):
         requests = [ReadRequest(key, Level.WEAK, needed, 4.0) for key in KEYS]

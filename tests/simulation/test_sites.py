@@ -32,6 +32,7 @@ from tests.simulation.clients import SimulatedClient
 from tests.simulation.options import SimulationOptions
 from tests.simulation.runner import run_seed
 from tests.simulation.world import SimulatedWorld
+from tests.support import commands
 from tests.support.snapshot_listings import snapshot_page
 from tests.support.tiers import quick_first
 
@@ -72,7 +73,7 @@ class Site(SimulatedClient):
 
     async def put(self, key: str, value: bytes | None, level: Level = Level.STRONG, host: int = HERE, **fields: Any):
         request = WriteRequest(key.encode(), value, "", level, 2 if level is Level.STRONG else 1, 4.0, **fields)
-        return await self.send(lambda node: node.router.write(request), host)
+        return await self.send(lambda node: commands.submit(node, request), host)
 
     async def get(self, key: str, level: Level = Level.STRONG, host: int = HERE) -> bytes | None:
         request = ReadRequest(key.encode(), level, 2 if level is Level.STRONG else 1, 4.0)
@@ -328,7 +329,7 @@ def test_all_reads_that_check_an_invented_fencing_token_share_one_deadline() -> 
         async def put_within(timeout_s: float) -> Any:
             """Raises Violation if the response comes after the deadline."""
             request = WriteRequest(b"k", b"v", "", Level.STRONG, 2, timeout_s, fence=invented)
-            return await site.call(HERE, lambda node: node.router.write(request), timeout_s)
+            return await site.call(HERE, lambda node: commands.submit(node, request), timeout_s)
 
         outcomes = [await put_within(tenths / 10) for tenths in range(1, 20)]
         assert {type(outcome) for outcome in outcomes} == {ReplicasUnavailable, InvalidFence}

@@ -45,6 +45,7 @@ from tests.simulation.loop import WALL_START_MS
 from tests.simulation.machine import CONNECTION_BROKEN, ConnectionBroken
 from tests.simulation.snapshot_listings import list_one_moment
 from tests.simulation.transaction_checks import ACCOUNTS, LOGS, OVERDRAFT, SNAPSHOT, SavedBackup, TransactionCall
+from tests.support import commands
 
 KeyedOperations = Sequence[tuple[bytes, AtomicOperation]]
 NOT_APPLIED = ReplicasUnavailable(0, 0, ())
@@ -91,11 +92,12 @@ class TransactionClient(SimulatedClient):
         ):
 
             def send(node: ClusterNode, request_id: Any) -> Any:
-                return node.router.transact(
+                return commands.submit(
+                    node,
                     replace(
                         request,
                         operations=[(atomic_operations[0][0], replace(atomic_operations[0][1], request_id=request_id))],
-                    )
+                    ),
                 )
 
             outcomes = [await self.call_with_retries(host, send)]
@@ -118,7 +120,7 @@ class TransactionClient(SimulatedClient):
         return call.result or (CONNECTION_BROKEN if call.is_in_doubt else outcomes[-1])
 
     async def _send(self, host: int, request: TransactionRequest, call: TransactionCall) -> Any:
-        outcome = await self.call(host, lambda node: node.router.transact(request), request.timeout_s)
+        outcome = await self.call(host, lambda node: commands.submit(node, request), request.timeout_s)
         self.world.trace.note(self.loop.time(), f"{self.name} at n{host} since {call.start:.4f}: {request}: {outcome}")
         if isinstance(outcome, TxnKeyReused):
             raise Violation(f"{self.name} got TxnKeyReused, but no other request used the idempotency key of {request}")

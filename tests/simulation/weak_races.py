@@ -15,6 +15,7 @@ from kvstore.cluster.model.requests import Condition, ConditionKind, WriteOk, Wr
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import ClientOperation, Violation
+from tests.support import commands
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld
@@ -71,7 +72,7 @@ class RaceClient(SimulatedClient):
     async def put(self, host: int, key: str, value: bytes | None, level: Level, needed: int) -> Any:
         """Send a plain write, and return its outcome."""
         request = WriteRequest(key.encode(), value, "", level, needed, self.options.timeout_s)
-        return await self.call(host, lambda node: node.router.write(request), request.timeout_s)
+        return await self.call(host, lambda node: commands.submit(node, request), request.timeout_s)
 
     async def weak_write(
         self,

@@ -56,6 +56,7 @@ from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.ballot import NONE
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.record import Record
+from tests.support import commands
 from tests.support.memory_engine import MemoryDirectory, MemoryEngine
 from tests.support.virtual_time import VirtualClock
 
@@ -356,7 +357,7 @@ class Cluster:
         request = WriteRequest(
             key, value, "", level, self._needed(level, needed), timeout_s, condition, ttl_ms, fence, queue_ticket
         )
-        return await _await_by_deadline(self.nodes[via].router.write(request), timeout_s)
+        return await _await_by_deadline(commands.submit(self.nodes[via], request), timeout_s)
 
     async def get(
         self,

@@ -9,7 +9,6 @@ The first field must not stay empty, because a node treats transactions with equ
 """
 
 from collections.abc import Iterable, Sequence
-from enum import Enum, auto
 from hashlib import blake2b
 from typing import NamedTuple, assert_never
 
@@ -118,34 +117,16 @@ def _operation_fields(operation: values.BatchStep) -> tuple[object, ...]:
     assert_never(operation)
 
 
-class FingerprintMatch(Enum):
-    """Whether a request is a retry of the earlier request that used the same idempotency key."""
-
-    SAME = auto()
-    DIFFERENT = auto()
-    UNSURE = auto()
-    """The record has no fingerprint in the current format, so the request may or may not be a retry."""
-
-
-def compare(request: bytes, stored: bytes) -> FingerprintMatch:
-    """Compare the fingerprint of a request with the one that is stored under its idempotency key."""
-    if stored == request:
-        return FingerprintMatch.SAME
-    is_same_format = len(stored) == len(request) and stored[0] == VERSION
-    return FingerprintMatch.DIFFERENT if is_same_format else FingerprintMatch.UNSURE
-
-
 def require_same(request: bytes, stored: bytes) -> None:
-    """Raise BadRequest if the idempotency key was used for another request, or OutcomeUnknown if unsure."""
-    match = compare(request, stored)
-    if match is FingerprintMatch.UNSURE:
-        raise incomparable_record_error()
-    if match is FingerprintMatch.DIFFERENT:
-        raise BadRequest(KEY_REUSED_DETAIL, code="idempotency-key-reused")
+    """Raise an error unless a request has the fingerprint that is stored under its idempotency key."""
+    if stored != request:
+        raise mismatch_error(request, stored)
 
 
-def incomparable_record_error() -> OutcomeUnknown:
-    """Return the error for a request that cannot be compared with the record stored under its idempotency key."""
+def mismatch_error(request: bytes, stored: bytes) -> BadRequest | OutcomeUnknown:
+    """Return BadRequest, or OutcomeUnknown if the stored fingerprint has another format and so may be the same."""
+    if len(stored) == len(request) and stored[0] == VERSION:
+        return BadRequest(KEY_REUSED_DETAIL, code="idempotency-key-reused")
     return OutcomeUnknown(
         "Outcome unknown: another release recorded a request with this idempotency key, and that record cannot be "
         "compared with this request. Nothing was written now, but the first request may have been applied. "

@@ -10,11 +10,6 @@ import re
 from kvstore.api.idempotency import request_ids
 from kvstore.api.paths import GENERATED_KEY_PREFIX
 
-LIFETIME_MS = 600_000
-AHEAD_MS_MAX = 10_000
-"""An attempt may start this long before the time in its key. OUTCOME_RETENTION_MS covers this, the lifetime and the
-longest request.
-"""
 _RANDOM_PART = re.escape(GENERATED_KEY_PREFIX) + "[0-9a-f]{32}"
 _DATED_KEY = re.compile(_RANDOM_PART + "-(?:at|from)-([0-9a-f]{1,15})")
 _LEASED_KEY = re.compile(_RANDOM_PART + "-lease-(-?[0-9a-f]+)")

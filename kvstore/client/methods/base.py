@@ -4,9 +4,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.api.headers.sessions import SessionVersions
 from kvstore.backends.arguments import optional, to_idempotency_key, to_replica_count, to_seconds, to_text
 from kvstore.backends.store import CallOptions, StoreOpener
+from kvstore.cluster.model.sessions import SessionVersions
 from kvstore.errors import Exists, VersionMismatch
 from kvstore.values import Consistency, Count, Duration, Get, TxnStep
 

@@ -3,7 +3,6 @@
 A request passes through these subpackages. Each one imports only from those that are listed after it.
 
 - `handlers`: one module for each group of routes. `routes.py` maps methods and paths to the handlers.
-- `idempotency`: replays the recorded response when a request is retried with the same Idempotency-Key.
 - `connections`: listening sockets, connection limits and timeouts, and the fast path that bypasses aiohttp's parser.
 - `pipeline`: the dispatcher, which runs the checks that all requests share, and the context of one request.
 - `access`: the Host and Origin checks, authentication and authorization.

@@ -13,10 +13,12 @@ from kvstore.server.http.admission.overload import NODE, VITAL
 from kvstore.server.http.handlers import console, copies, history
 from kvstore.server.http.handlers.admin import cluster_health, membership, replicas, snapshots, status, tokens
 from kvstore.server.http.handlers.admin.usage import show_usage
-from kvstore.server.http.handlers.keys import atomic_operations, kv, weak_changes
+from kvstore.server.http.handlers.commands.recorded import idempotent, look_up_recorded
+from kvstore.server.http.handlers.commands.rejected_retries import replaying
+from kvstore.server.http.handlers.keys import atomic_operations, kv
 from kvstore.server.http.handlers.keys.renewals import renewable
 from kvstore.server.http.handlers.leases import locks
-from kvstore.server.http.handlers.multi_key import batch, prefixes
+from kvstore.server.http.handlers.multi_key import batch, batch_replays, prefixes
 from kvstore.server.http.handlers.multi_key.batch_policies import with_policies
 from kvstore.server.http.handlers.multi_key.batch_status import with_operation_status
 from kvstore.server.http.handlers.multi_key.calls import begin_calls, post_calls
@@ -28,8 +30,6 @@ from kvstore.server.http.handlers.streams.observe import LeaderStream
 from kvstore.server.http.handlers.streams.watch import watch_handler
 from kvstore.server.http.handlers.streams.watch_compare import post_compare
 from kvstore.server.http.handlers.streams.watch_progress import begin_progress, post_progress
-from kvstore.server.http.idempotency.recorded_responses import idempotent, look_up_recorded
-from kvstore.server.http.idempotency.replays import replaying
 from kvstore.server.http.operation_names import operation_name
 from kvstore.server.http.parsing import key_uses
 from kvstore.server.http.parsing.key_path import decode_key, decode_name
@@ -186,16 +186,15 @@ def _add_key_routes(routes: _Routes) -> None:
     write(PUT, kv.put_or_delete, None, serve_fast=kv.begin_put)
     write(DELETE, kv.put_or_delete, None)
     for spec in ATOMIC:
-        serve = weak_changes.serve if spec in CHANGES else atomic_operations.serve
-        write(spec, partial(serve, spec), _accepts_json, is_renewable=spec is TOUCH)
+        write(spec, partial(atomic_operations.serve, spec), _accepts_json, is_renewable=spec is TOUCH)
 
 
 def _add_multi_key_routes(routes: _Routes, streams: EventStreams) -> None:
     """Add the routes that work on many keys: listings, watches, batches, transactions and the data of copies."""
     add = routes.add
     add("GET", paths.LISTING, list_keys, READ_SOME, "page", "listing")
-    delete = idempotent(prefixes.delete, 0, prefixes.replicate_replayed)
-    replay = replaying(partial(look_up_recorded, 0, replicate=prefixes.replicate_replayed))
+    delete = idempotent(prefixes.delete, 0, prefixes.complete)
+    replay = replaying(partial(look_up_recorded, 0, prefixes.complete))
     add("DELETE", paths.LISTING, delete, READ_WRITE_PREFIX, "batch", "sweep", replay=replay)
     add("GET", paths.COUNT, count_keys, READ_SOME, "page", "count")
     add("GET", paths.USAGE, show_usage, READ_SOME, "page", "usage")
@@ -207,8 +206,8 @@ def _add_multi_key_routes(routes: _Routes, streams: EventStreams) -> None:
     add("POST", paths.WATCH_PROGRESS, post_progress, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_progress)
     add("POST", paths.CALLS, post_calls, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_calls)
     add("POST", paths.TXN, post_txn, PER_OPERATION, "batch", "txn", _json_body, replay=replaying(look_up_txn))
-    post_batch = with_policies(idempotent(batch.post_batch, BATCH_BODY_BYTES_MAX, batch.replicate_replayed))
-    replay = replaying(partial(look_up_recorded, BATCH_BODY_BYTES_MAX, replicate=batch.replicate_replayed))
+    post_batch = with_policies(idempotent(batch.post_batch, BATCH_BODY_BYTES_MAX, batch_replays.complete))
+    replay = replaying(partial(look_up_recorded, BATCH_BODY_BYTES_MAX, batch_replays.complete))
     post_batch, replay = with_operation_status(post_batch), with_operation_status(replay)
     add("POST", paths.BATCH, post_batch, PER_BATCH_OPERATION, "batch", "batch", _json_body, replay=replay)
 
@@ -246,7 +245,7 @@ def _add_lock_routes(routes: _Routes, metrics: Metrics) -> None:
     ) -> None:
         serve = locks.with_metrics(metrics, operation, idempotent(serve, VOTE_BODY_BYTES_MAX))
         check = _json_body if method == "POST" else _accepts_json  # parse_token() checks those of an optional body
-        replay = replaying(partial(look_up_recorded, VOTE_BODY_BYTES_MAX))
+        replay = replaying(partial(look_up_recorded, VOTE_BODY_BYTES_MAX, None))
         routes.add(method, path, serve, requires, kind, parser, check, replay=replay)
 
     add("GET", paths.LOCKS, "show", locks.LOCKS.show, LOCK, "lock")

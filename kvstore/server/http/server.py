@@ -27,7 +27,6 @@ from kvstore.server.http.file_limits import connections_max, sockets_max
 from kvstore.server.http.handlers.streams.event_stream import EventStreams
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import query_parsers
-from kvstore.server.http.pipeline.change_ids import ChangeIds
 from kvstore.server.http.pipeline.dispatcher import Dispatcher
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.routes import build_route_table
@@ -127,7 +126,7 @@ class HttpServer:
             audit=audit,
             tasks=tasks,
             budget=ValueBudget(cluster, view, config.value_bytes_max, wall_ms),
-            change_ids=ChangeIds(str(config.advertised_http)),
+            address=str(config.advertised_http),
             problems=ProblemCollector(cluster, keyring, tasks, wall_ms),
             problem_presenter=ProblemPresenter(view.outage_start),
         )

@@ -1,8 +1,7 @@
 """Passes requests from the HTTP server to the cluster components, or rejects them if this node is not serving."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import partial
-from typing import Any, Literal
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Literal
 
 from kvstore.api.bodies.hot_keys import HotKeysReport
 from kvstore.api.bodies.stats_report import StatsReport
@@ -12,20 +11,16 @@ from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.identity.membership_state import MembershipState
-from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.register import NotChanged, Register
-from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.policies import POLICIES_KEY, Policy
 from kvstore.cluster.model.problems import MemberReport
-from kvstore.cluster.model.requests import ListRequest, ReadRequest, ReplicasUnavailable, WriteRequest
+from kvstore.cluster.model.requests import ListRequest, ReplicasUnavailable
 from kvstore.cluster.node import ClusterNode, version_of
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired
 from kvstore.cluster.protocol.messages.stats import StatsRequest
-from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.tokens.register import TokenRegister
-from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.watching.events import WatchUnavailable
 from kvstore.cluster.watching.service import WatchService
 from kvstore.server.auth.permissions import PermissionSet
@@ -38,13 +33,12 @@ STILL_FORMING = "the cluster is still starting: not all initial members have rep
 """The reason for rejecting requests before a new cluster has agreed on its first topology."""
 
 Unreachable = Literal["unreachable"]
-OnOutcome = Callable[[Any], None]
 
 
 class _NotServing:
     """Takes the place of ClusterNode and its ValueSizes while this node is not a serving member.
 
-    Reads and writes fail as unavailable without contacting any replica, and no key has a value.
+    Listings fail as unavailable without contacting any replica, and no key has a value.
     """
 
     def __init__(self, state: MembershipState) -> None:
@@ -53,32 +47,8 @@ class _NotServing:
     def unavailable(self, needed: int) -> ReplicasUnavailable:
         return ReplicasUnavailable(needed, 0, (), self._state.not_serving_reason() or "")
 
-    def begin_read(self, request: ReadRequest, on_outcome: OnOutcome) -> None:
-        on_outcome(self.unavailable(request.needed))
-
-    def begin_write(self, request: WriteRequest, on_outcome: OnOutcome, author: Author | None = None) -> None:
-        on_outcome(self.unavailable(request.needed))
-
-    def begin_change(self, request: ChangeRequest, on_outcome: OnOutcome) -> None:
-        on_outcome(self.unavailable(1))
-
-    async def wait(self, key: bytes, version: int, timeout_s: float) -> ReplicasUnavailable:
-        return self.unavailable(1)
-
     async def find(self, versions: frozenset[int], timeout_s: float) -> ReplicasUnavailable:
         return self.unavailable(1)
-
-    def is_waiting_here(self, key: bytes, version: int) -> bool:
-        return False
-
-    def begin_writes(self, writes: Sequence[WriteRequest], timeout_s: float, report: OnOutcome, author: Author) -> None:
-        report([(index, self.unavailable(write.needed)) for index, write in enumerate(writes)])
-
-    async def transact(self, request: TransactionRequest, author: Author | None = None) -> ReplicasUnavailable:
-        return self.unavailable(request.needed)
-
-    async def replicate(self, key: bytes, needed: int, timeout_s: float, weak_version: int) -> ReplicasUnavailable:
-        return self.unavailable(needed)
 
     async def page(self, request: ListRequest) -> ReplicasUnavailable:
         return self.unavailable(request.needed)
@@ -100,8 +70,8 @@ class ClusterOperations:
     call does not undo the messages that it has sent. The caller must have validated the consistency level, the quorum
     size, and the sizes of keys and values.
 
-    Reads and writes go straight to the methods of RequestRouter, or to those of _NotServing. The attributes for them
-    change with the node's membership, so do not keep their values. Locks and votes use cluster/locks/service.py.
+    Writes go through `pipeline`. The attributes `list`, `deliveries` and `sizes` change with the node's membership, so
+    do not keep their values. Locks and votes use cluster/locks/service.py.
     """
 
     def __init__(self, config: NodeConfig, state: MembershipState, cluster: ClusterNode) -> None:
@@ -115,19 +85,14 @@ class ClusterOperations:
         self.token_store = NodeTokenStore(state, cluster)
         cluster.rebalancer.expire_tokens = self.token_store.expire_all
         self.majority_time_ms = cluster.clock_monitor.majority_time_ms
-        self.violation_of = cluster.router.enforcer.violation_of
+        self.pipeline = cluster.pipeline
+        self.begin_read = cluster.pipeline.node.begin_read
+        self.violation_of = cluster.pipeline.executor.enforcer.violation_of
         self.bounded_read_size = cluster.router.bounded_reads.cached_size
-        self.write_above = cluster.router.write_above
         state.subscribe(self._choose_target)
 
     def _choose_target(self) -> None:
-        target = self._cluster.router if self._state.is_serving else self._not_serving
-        self.begin_read = target.begin_read
-        self.begin_write = target.begin_write
-        self.begin_writes = target.begin_writes
-        self.begin_change = target.begin_change
-        self.transact = target.transact
-        self.replicate = target.replicate
+        self.pipeline.node.refusal = None if self._state.is_serving else self._not_serving.unavailable
         self.list = self._cluster.listings.page if self._state.is_serving else self._not_serving.page
         self.deliveries = self._cluster.outbox.progress if self._state.is_serving else self._not_serving
         self.sizes = self._cluster.sizes if self._state.is_serving else self._not_serving
@@ -173,9 +138,6 @@ class ClusterOperations:
     def policy_prefixes(self) -> Iterable[bytes]:
         return self._cluster.policies.table.by_prefix.keys()
 
-    def has_history_under(self, prefix: bytes) -> bool:
-        return self._cluster.policies.table.has_history_under(prefix)
-
     def watches(self) -> WatchService:
         """Return the service that runs watches. Raises WatchUnavailable if this node is not serving."""
         if not self._state.is_serving:
@@ -218,8 +180,3 @@ class ClusterOperations:
         if not self._state.is_serving:
             return self._state.not_serving_reason() or STILL_FORMING
         return await self._cluster.repair(partition, timeout_s)
-
-
-async def await_outcome[T](begin: Callable[[T, OnOutcome], None], request: T) -> Any:
-    """Call a callback-based method of ClusterOperations, such as begin_read, and wait for its outcome."""
-    return await await_callback(partial(begin, request))

@@ -50,7 +50,8 @@ def test_every_alert_has_either_a_counterpart_or_a_reason() -> None:
 
 
 def test_server_uses_every_kind_of_problem() -> None:
-    source = "".join(path.read_text("utf-8") for path in (ROOT / "kvstore/server").rglob("*.py"))
+    texts = (path.read_text("utf-8") for path in (ROOT / "kvstore/server").rglob("*.py"))
+    source = "".join(text for text in texts if "commands.command import" not in text)  # Commands have their own Kind.
     assert set(re.findall(r"\bKind\.([A-Z_]+)", source)) == Kind.__members__.keys()
 
 

@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 from msgspec import json, msgpack
 
-from kvstore.api.headers.sessions import SessionVersions
 from kvstore.backends.engines.idempotency import _StoredRecord
 from kvstore.backends.file import idempotency
 from kvstore.backends.local_ops import unpack_result
+from kvstore.cluster.commands.retries.recorded_responses import _ResponseRecord
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AddAction
 from kvstore.cluster.model.outbox import Base, WaitingChange
+from kvstore.cluster.model.sessions import SessionVersions
 from kvstore.cluster.outbox.progress import progress_key
-from kvstore.server.http.idempotency.recorded_responses import _ResponseRecord
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.record import Ancestry
 from kvstore.storage.shared_file.file import SharedFile

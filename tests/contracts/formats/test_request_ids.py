@@ -8,7 +8,7 @@ from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult, SetAction
 from kvstore.cluster.model.requests import ALWAYS, Unknown
 from kvstore.cluster.protocol.writes.retries import logged_outcome
-from kvstore.server.http.idempotency.uuids import put_checksum
+from kvstore.server.http.handlers.commands.retry_keys import put_checksum
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.record import Record
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog

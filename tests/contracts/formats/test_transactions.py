@@ -10,13 +10,13 @@ import pytest
 from msgspec import msgpack
 
 from kvstore import OutcomeUnknown
-from kvstore.api.headers.sessions import SessionVersions
 from kvstore.api.paths import GENERATED_KEY_PREFIX
 from kvstore.backends.file.store import FileStore
 from kvstore.client.sync.client import Client
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.model import intents, operations
 from kvstore.cluster.model.requests import FencingToken
+from kvstore.cluster.model.sessions import SessionVersions
 from kvstore.cluster.protocol.messages import watches as watch
 from kvstore.cluster.protocol.messages.replication import Forward, ForwardReply, IsTxnRunning, TxnRunningReply
 from kvstore.cluster.runtime.clock import SystemClock

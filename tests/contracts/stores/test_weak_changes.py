@@ -10,7 +10,7 @@ from limits.strategies import FixedWindowRateLimiter
 import kvstore
 import kvstore.integrations.limits
 from kvstore import Append, Client, Fence, Get, Incr
-from kvstore.api.headers.sessions import KEYS_MAX
+from kvstore.cluster.model.sessions import KEYS_MAX
 from tests.support.cli_runner import Cli
 from tests.support.client_helpers import get_existing
 from tests.support.cluster_harness import wait_until

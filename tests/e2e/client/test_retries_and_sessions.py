@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import kvstore
-from kvstore.api.headers.sessions import KEYS_MAX
+from kvstore.cluster.model.sessions import KEYS_MAX
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
 from tests.support.relay import Relay

@@ -11,7 +11,7 @@ from limits.strategies import FixedWindowRateLimiter
 
 import kvstore
 import kvstore.integrations.limits
-from kvstore.server.http.pipeline.change_ids import TRANSIT_S
+from kvstore.cluster.commands.retries.change_ids import TRANSIT_S
 from tests.support.client_helpers import get_existing
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.cut_off_site import cut_off_n1, sites_with_offline_token

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.api.headers import sessions
+from kvstore.cluster.model import sessions
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import CREATE, JSON, Client, HttpResponse
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from kvstore.api.headers.sessions import SessionVersions
+from kvstore.cluster.model.sessions import SessionVersions
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client, HttpResponse
 from tests.support.tokens import ROOT_TOKEN, call_with_token

@@ -5,6 +5,7 @@ import gc
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.policies import Policy
 from kvstore.cluster.model.requests import ReadRequest, WriteRequest
+from tests.support import commands
 from tests.support.in_process_cluster import form_cluster
 
 
@@ -14,8 +15,8 @@ async def test_shutdown_before_a_request_starts_leaves_no_coroutine_unawaited(re
     write = WriteRequest(b"config/key", b"value", "", Level.STRONG, 2, 5.0)
     outcomes = []
 
-    node.router.begin_write(write, outcomes.append)
-    node.router.begin_writes([write], 5.0, outcomes.append)
+    commands.begin(node, write, outcomes.append)
+    commands.begin_group(node, [write], 5.0, outcomes.append)
     node.router.begin_read(ReadRequest(write.key, Level.WEAK, 1, 5.0, at_least=1), outcomes.append)
     await node.tasks.cancel_all()
     gc.collect()

@@ -179,13 +179,13 @@ ROWS = [
         "Invalid Idempotency-Key",
     ),
     limit_row(
-        "kvstore/server/http/idempotency/uuids.py:AHEAD_MS_MAX",
+        "cluster/commands/retries/key_age.py:UUID_AHEAD_MS_MAX",
         one_request(lambda ms: put(f"idempotency=logged&{PATIENT}", {"Idempotency-Key": uuid7(ms)})),
         "ahead of the cluster's clock, and nothing was written",
         beyond=(10_000, 50_000),  # The UUID's lead shrinks while the request is on its way.
         extended=True,
     ),
-    limit_row("kvstore/api/headers/sessions.py:KEYS_MAX", session, "^kept 128$", beyond=(140,), extended=True),
+    limit_row("cluster/model/sessions.py:KEYS_MAX", session, "^kept 128$", beyond=(140,), extended=True),
     limit_row("kvstore/api/bodies/shared_calls.py:CALLS_MAX", calls, "Invalid number of calls"),
     limit_row(
         f"{MARKS}:IDLE_S_MAX", pause_between_pages, "^410 .*snapshot-gone", beyond=(30,), alone=True, extended=True

@@ -18,6 +18,7 @@ from kvstore.cluster.rebalancing.outcomes import ChangeRefused
 from tests.simulation.founding.hosts import Host
 from tests.simulation.founding.sockets import SocketLoop
 from tests.simulation.loop import current_lifetime
+from tests.support import commands
 
 CHECK_EVERY_S = 0.01
 PATIENCE_S = 40.0
@@ -88,7 +89,7 @@ class World:
         """Write a key, and wait until all of these hosts have stored it and have told each other so."""
         await self.run_for(0.5)
         request = WriteRequest(key, b"value", "", Level.STRONG, majority(hosts[0].cluster.topology().n), 5.0)
-        await self._call(hosts[0], hosts[0].cluster.router.write(request))
+        await self._call(hosts[0], commands.submit(hosts[0].cluster, request))
         await self.until(lambda: all(host.stores(key) for host in hosts), "a write did not reach every member")
         await self.run_for(0.5)
 

@@ -8,7 +8,7 @@ from typing import Any
 from unittest.mock import patch
 
 import kvstore
-from kvstore.server.http.handlers.multi_key import batch_run
+from kvstore.server.http.handlers.multi_key import batch_results
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import Refused, require_allowed
@@ -270,7 +270,7 @@ class KeyRules(WriteRules):
         keys = self.dice.choices(KEYS, k=self.dice.randint(1, 12))
         wanted = self.predict(lambda: [key for key in dict.fromkeys(keys) if self.read(key)])
         largest = max((len(self.model.current(key).value) for key in {*self.model.live_keys()} & {*keys}), default=0)
-        with patch.object(batch_run, "RESPONSE_BYTES_MAX", largest * self.dice.one_of(1, 1, len(keys))):
+        with patch.object(batch_results, "RESPONSE_BYTES_MAX", largest * self.dice.one_of(1, 1, len(keys))):
             found = self.call(self.client.get_many, keys, **self.level_options(self.dice.level(), "r"))
         self.compare("get_many", wanted, found if isinstance(found, Exception) else [*found])
         if not isinstance(found, Exception):

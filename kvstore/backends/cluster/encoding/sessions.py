@@ -1,7 +1,7 @@
 """Implements read-your-writes sessions for HTTP requests to a cluster.
 
 Each request in a session tells the node the oldest version of the key that the node may return. The version in each
-response is then recorded in the session. kvstore/api/headers/sessions.py defines the session's state.
+response is then recorded in the session. cluster/model/sessions.py defines the session's state.
 """
 
 import re
@@ -11,12 +11,13 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from kvstore.api.headers.sessions import HEADER, KEY_HEADER, SessionVersions
+from kvstore.api.headers.sessions import HEADER, KEY_HEADER
 from kvstore.api.paths import KEYS
 from kvstore.backends.cluster.encoding.responses import ResponseDecoder
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.store import CallOptions
+from kvstore.cluster.model.sessions import SessionVersions
 from kvstore.errors import ConditionFailed, KvstoreError
 from kvstore.storage.ballot import parse_version, version_text
 

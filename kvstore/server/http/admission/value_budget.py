@@ -17,15 +17,15 @@ from typing import Protocol, cast
 from kvstore.api import limits
 from kvstore.api.operations import returns_stored_value
 from kvstore.api.rules.size_limits import bytes_sent, check_transaction
+from kvstore.cluster.commands.command import Operations
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
-from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import AtomicOperation, OperationFailed
-from kvstore.cluster.model.requests import ReadOk, ReadRequest
+from kvstore.cluster.model.operations import OperationFailed
+from kvstore.cluster.model.requests import ReadOk
 from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
 from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.responses.problems import Problem, overloaded
-from kvstore.server.member.cluster_operations import ClusterOperations, await_outcome
+from kvstore.server.member.cluster_operations import ClusterOperations
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.storage.record import is_intent
 
@@ -60,7 +60,6 @@ NO_WAIT_S = 0.01
 """If a request waits less than this to reserve memory for its values, the wait is not subtracted from its timeout."""
 
 Sizes = dict[bytes, int]
-Edits = Sequence[tuple[bytes, AtomicOperation]]
 
 
 class BudgetedRequest(Protocol):
@@ -87,11 +86,7 @@ class ValueBudget:
 
     def try_reserve(self, context: BudgetedRequest, key: bytes, sent: int = 0) -> bool:
         """Reserve memory for a request on one key if that needs no wait. Return whether the request may start."""
-        return self.try_reserve_sizes(context, self._cluster.sizes.size_bound(key), sent)
-
-    def try_reserve_sizes(self, context: BudgetedRequest, stored: int | None, sent: int) -> bool:
-        """Do what try_reserve() does, for a key whose value has at most `stored` bytes, or an unknown size if None."""
-        if stored is None:
+        if (stored := self._cluster.sizes.size_bound(key)) is None:
             return self._try_reserve_bytes(context, sent, unknown_keys=1)
         return stored + sent <= SMALL_BYTES or self._try_reserve_bytes(context, stored + sent, unknown_keys=0)
 
@@ -122,7 +117,7 @@ class ValueBudget:
         return sizes, await self.reserve(context, sent + sum(map(sizes.__getitem__, keys)), began_s)
 
     async def reserve_transaction(
-        self, context: BudgetedRequest, edits: Edits, once: TxnIdempotencyKey | None
+        self, context: BudgetedRequest, edits: Operations, once: TxnIdempotencyKey | None
     ) -> tuple[OperationFailed | None, Sizes, float]:
         """Reserve memory for a transaction.
 
@@ -202,8 +197,7 @@ class ValueBudget:
                 if monotonic() > began_s + WAIT_SHARE * context.params.timeout_s:
                     raise _busy()
                 left_s = await self.reserve(context, entry.size, began_s)
-                read = ReadRequest(key, Level.STRONG, self._view.topology.majority, left_s)
-                if not isinstance(found := await await_outcome(self._cluster.begin_read, read), ReadOk):
+                if not isinstance(found := await self._cluster.pipeline.node.read(key, left_s), ReadOk):
                     raise _busy()
                 sizes[key] = 0 if found.record is None else len(found.record.value or b"")
         return sizes

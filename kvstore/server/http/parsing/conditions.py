@@ -17,7 +17,13 @@ from multidict import istr
 from kvstore.api.rules import validation
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, FencingToken, WriteOutcome
+from kvstore.cluster.model.requests import (
+    ALWAYS,
+    IF_ABSENT,
+    Condition,
+    ConditionKind,
+    FencingToken,
+)
 from kvstore.errors import BadFence
 from kvstore.server.http.parsing.key_path import percent_decode
 from kvstore.server.http.request_types import Headers
@@ -36,7 +42,6 @@ _FENCE = re.compile(r"((?:[A-Za-z0-9._~!$&'()*+/:@-]|%[0-9A-Fa-f]{2})+)=([1-9][0
 """Matches `<lock>=<number>`. The lock name may use the URL path characters of RFC 3986, except list separators."""
 
 IF_EXISTS = Condition(ConditionKind.IF_EXISTS)
-IF_ABSENT = Condition(ConditionKind.IF_ABSENT)
 NEVER = Condition(ConditionKind.IF_VERSION, NONE)
 """A write condition that always fails, because no value has this version. The failure reports the current version."""
 
@@ -60,6 +65,12 @@ class Preconditions(Struct, frozen=True, gc=False):
     def client_has_version(self, version: int | None) -> bool:
         """Return whether If-None-Match shows that the client already has this version."""
         return self.none_match is not None and _matches(self.none_match, version)
+
+    def condition_for(self, version: int | None) -> Condition:
+        """Return a condition on exactly this version if it satisfies the headers, and otherwise NEVER."""
+        if not self.is_met(version) or self.client_has_version(version):
+            return NEVER
+        return IF_ABSENT if version is None else Condition(ConditionKind.IF_VERSION, version)
 
     def as_write_condition(self) -> Condition | None:
         """Return the equivalent condition that the cluster can check atomically, or None if there is none."""
@@ -97,7 +108,7 @@ def write_condition(headers: Headers, level: Level) -> tuple[Condition, Precondi
     """Convert the conditional headers of a PUT or DELETE to a write condition. Raises BadRequest.
 
     If the cluster cannot check the headers atomically, return the always-failing condition NEVER together with the
-    parsed headers. The failed write reveals the key's current version, which the caller passes to retry_condition().
+    parsed headers.
     """
     preconditions = parse_preconditions(headers)
     if preconditions is None:
@@ -106,20 +117,6 @@ def write_condition(headers: Headers, level: Level) -> tuple[Condition, Precondi
     if exact is None:
         return validation.condition(NEVER, level), preconditions
     return validation.condition(exact, level), None
-
-
-def retry_condition(preconditions: Preconditions, outcome: WriteOutcome) -> Condition | None:
-    """Evaluate conditional headers against the key's version, as reported by a failed write.
-
-    If the headers are satisfied, return a condition on exactly that version for one more attempt, and otherwise None.
-    If another client changes the key between the two attempts, the retry correctly fails with a conflict.
-    """
-    if not isinstance(outcome, Conflict) or outcome.fence is not None:
-        return None
-    version = outcome.version
-    if not preconditions.is_met(version) or preconditions.client_has_version(version):
-        return None
-    return IF_ABSENT if version is None else Condition(ConditionKind.IF_VERSION, version)
 
 
 def parse_if_match(text: str) -> Condition:

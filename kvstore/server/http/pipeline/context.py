@@ -13,11 +13,11 @@ from aiohttp import web
 from msgspec.structs import replace
 from multidict import istr
 
-from kvstore.api.headers import sessions
 from kvstore.api.paths import REGISTRATION
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
+from kvstore.cluster.model.sessions import SessionVersions
 from kvstore.cluster.runtime.byte_pool import Reservation
 from kvstore.errors import KvstoreError, QuotaExceeded
 from kvstore.process.redaction import redact_key
@@ -155,7 +155,7 @@ class RequestContext:
         self._idempotency: IdempotencyState | None = None
         self.is_call = False
         """True for a sub-request of `POST /v1/calls`, which has no connection of its own."""
-        self.session: sessions.SessionVersions | None = None
+        self.session: SessionVersions | None = None
         sent_id = request.headers.get(REQUEST_ID)
         self.request_id = (
             sent_id if sent_id is not None and _VALID_REQUEST_ID.fullmatch(sent_id) else dispatcher.next_request_id()

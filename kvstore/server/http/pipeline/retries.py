@@ -1,4 +1,4 @@
-"""Holds what the node knows about the earlier attempts of one request. ../idempotency/ stores and finds responses."""
+"""Holds what the node knows about the earlier attempts of one request."""
 
 from kvstore.api.idempotency import request_ids
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
@@ -29,5 +29,3 @@ class IdempotencyState:
         """
         self.has_record = False
         """True once the node has found or stored an outcome under the request's idempotency key or change id."""
-        self.record_id: bytes | None = None
-        """The id of the request's idempotency record, once a record pointer has named it."""

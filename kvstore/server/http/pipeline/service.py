@@ -4,8 +4,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from kvstore.cluster.locks.service import ClusterLocks
-from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ReadRequest
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.auth.audit import AuditLog
 from kvstore.server.http.access.authorization import AccessControl
@@ -14,8 +12,7 @@ from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.admission.value_budget import ValueBudget
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import QueryParser
-from kvstore.server.http.pipeline.change_ids import ChangeIds
-from kvstore.server.member.cluster_operations import ClusterOperations, await_outcome
+from kvstore.server.member.cluster_operations import ClusterOperations
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import Metrics
 from kvstore.server.problems.collector import ProblemCollector
@@ -47,12 +44,8 @@ class HttpService:
     audit: AuditLog | None
     tasks: Tasks
     budget: ValueBudget
-    change_ids: ChangeIds
+    address: str
+    """The HTTP address that this node advertises."""
     problems: ProblemCollector
     problem_presenter: ProblemPresenter
     key_sample: KeySample = field(default_factory=KeySample)
-
-    async def read_strongly(self, key: bytes, timeout_s: float) -> object:
-        """Read a key from a majority of its replicas. Return a ReadOk, or else the failure."""
-        read = ReadRequest(key, Level.STRONG, self.view.topology.majority, timeout_s)
-        return await await_outcome(self.cluster.begin_read, read)

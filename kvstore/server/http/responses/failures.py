@@ -29,7 +29,7 @@ _NotApplied = (
     | OutboxFull
 )
 Failure = _NotApplied | requests.TimedOut | requests.Unknown
-KeyRequest = requests.ReadRequest | requests.WriteRequest | requests.ListRequest
+KeyRequest = requests.ReadRequest | requests.ListRequest
 RETRY_WITHOUT_KEY = f"The write may have been applied. {RETRY_ONLY_IF_HARMLESS}"
 RETRY_WITH_SAME_KEY = (
     "The write may have been applied, or may still be. To find out, retry with the same Idempotency-Key."
@@ -153,15 +153,11 @@ def _policy_problem(violation: requests.PolicyViolation | requests.OverQuota) ->
 
 
 def key_problem(view: ClusterView, request: KeyRequest, outcome: Failure | Exception, verb: str = "read") -> Problem:
-    """Return the HTTP error for a failed read, write or listing of keys, including its KV-Receipt header.
+    """Return the HTTP error for a failed read or listing of keys, including its KV-Receipt header.
 
     A request that lists keys in order to change them passes its own `verb`, such as "deleted".
     """
-    if isinstance(request, requests.WriteRequest):
-        advice = RETRY_WITH_SAME_KEY if request.request_id else RETRY_WITHOUT_KEY
-        problem = failure_problem(outcome, "written", request.condition, advice)
-    else:
-        problem = failure_problem(outcome, verb)
+    problem = failure_problem(outcome, verb)
     acks = outcome.acks if isinstance(outcome, requests.Conflict) else getattr(outcome, "got", 0)
     is_bounded = isinstance(request, requests.ReadRequest) and request.max_staleness_s is not None
     level = BOUNDED if is_bounded else request.level

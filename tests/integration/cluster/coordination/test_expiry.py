@@ -34,6 +34,7 @@ from kvstore.cluster.protocol.messages.replication import (
 )
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
+from tests.support import commands
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until
 from tests.support.tiers import quick_first
 
@@ -208,7 +209,7 @@ async def test_deleting_an_expired_value_succeeds(skewed: Cluster) -> None:
     key = skewed.key_with_primary(BEHIND)
     await put_version(skewed, ON_TIME, key, b"old", ttl_ms=TTL_MS)
     await sleep_until(skewed, ON_TIME, expiry_ms_of(skewed, key))
-    outcome = await skewed.nodes[ON_TIME].router.write(WriteRequest(key, None, "", Level.STRONG, 2, 5.0))
+    outcome = await commands.submit(skewed.nodes[ON_TIME], WriteRequest(key, None, "", Level.STRONG, 2, 5.0))
     assert isinstance(outcome, WriteOk)
     assert [await read_value(skewed, node_id, key) for node_id in NODES] == [None] * 3
 

@@ -35,6 +35,7 @@ from kvstore.storage.record import Record
 from tests.integration.cluster.lock_clients import LockClient
 from tests.integration.cluster.replica_helpers import assert_hash_trees_match_rows, copy_directory, wait_until_recovered
 from tests.integration.cluster.request_helpers import store_granted_fences
+from tests.support import commands
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until
 from tests.support.tiers import quick_first
 
@@ -457,12 +458,12 @@ async def test_ungranted_fence_below_the_current_fence_is_a_conflict() -> None:
         return WriteRequest(b"key", b"v", "", Level.STRONG, majority, 5.0, fence=FencingToken("lock", number))
 
     assert isinstance(
-        await cluster.nodes[1].router.write(write(granted.fence - 1)), InvalidFence
+        await commands.submit(cluster.nodes[1], write(granted.fence - 1)), InvalidFence
     )  # The key has no fence yet.
-    written = await cluster.nodes[1].router.write(write(granted.fence))
+    written = await commands.submit(cluster.nodes[1], write(granted.fence))
     assert isinstance(written, WriteOk)
     for node_id in range(3):
-        refused = await cluster.nodes[node_id].router.write(write(granted.fence - 1))
+        refused = await commands.submit(cluster.nodes[node_id], write(granted.fence - 1))
         assert isinstance(refused, Conflict)
         assert (refused.fence, refused.version) == (granted.fence, written.version)
-    assert isinstance(await cluster.nodes[1].router.write(write(granted.fence + 1)), InvalidFence)
+    assert isinstance(await commands.submit(cluster.nodes[1], write(granted.fence + 1)), InvalidFence)

@@ -27,6 +27,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, DigestRead, Prepare, PrepareMany
 from kvstore.storage.ballot import NONE, ballot_of
 from tests.integration.cluster.request_helpers import keys_with_same_replicas
+from tests.support import commands
 from tests.support.in_process_cluster import (
     ROUND_TRIP_S,
     BatchOutcomes,
@@ -85,7 +86,7 @@ class RequestPath:
             return list(await asyncio.gather(*(cluster.put(0, key, value, **options) for key in keys)))  # type: ignore[arg-type]
         reported = BatchOutcomes()
         requests = [WriteRequest(key, value, "", self.level, 2, timeout_s, condition) for key in keys]
-        cluster.nodes[0].router.begin_writes(requests, timeout_s, reported)
+        commands.begin_group(cluster.nodes[0], requests, timeout_s, reported)
         await until(lambda: len(reported) == len(keys), timeout_s + 0.5)
         return [reported[index] for index in range(len(keys))]
 

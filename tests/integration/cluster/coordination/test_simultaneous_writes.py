@@ -15,6 +15,7 @@ from kvstore.cluster.protocol.messages.replication import Forward, ForwardBatche
 from kvstore.storage.request_log import RequestId
 from tests.integration.cluster.coordination.test_gathering import Writer
 from tests.integration.cluster.request_helpers import reject_as_overloaded
+from tests.support import commands
 from tests.support.in_process_cluster import ROUND_TRIP_S, Delivery, form_cluster
 
 
@@ -26,7 +27,7 @@ class Client(Writer):
     ) -> asyncio.Future[Any]:
         outcome = asyncio.get_running_loop().create_future()
         request = WriteRequest(key, value, "", Level.STRONG, needed, timeout_s, **options)
-        self.cluster.nodes[self.via].router.begin_write(request, outcome.set_result)
+        commands.begin(self.cluster.nodes[self.via], request, outcome.set_result)
         return outcome
 
     def start_other_write(self) -> None:

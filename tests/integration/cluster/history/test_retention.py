@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import HISTORY_PREFIX, VALUE_PREFIX, History
@@ -13,6 +12,7 @@ from kvstore.cluster.model.locks.register import MayBeChanged
 from kvstore.cluster.model.policies import Policy
 from kvstore.cluster.model.requests import ListRequest, WriteOk, WriteRequest
 from tests.integration.cluster.transactions.test_transaction_rounds import hold_back
+from tests.support import commands
 from tests.support.in_process_cluster import Cluster, Node, form_cluster, until
 
 KEY = b"config/key"
@@ -28,8 +28,7 @@ async def with_policy(policy: Policy) -> Cluster:
 async def write(cluster: Cluster, letter: bytes | None, node_id: int = 0) -> None:
     node = cluster.nodes[node_id]
     request = WriteRequest(KEY, letter and letter * 1_000, "", Level.STRONG, 2, 5.0)
-    enforcer = PolicyEnforcer(node.services, node.policies, node.coordinator, transact=node.router.transact)
-    assert isinstance((await enforcer.write([request], 5.0, None))[0], WriteOk)
+    assert isinstance(await node.pipeline.run(commands.command_of(request)), WriteOk)
 
 
 async def stored(cluster: Cluster, prefix: bytes = VALUE_PREFIX) -> list[bytes]:

@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.policies import Policy
 from kvstore.cluster.model.requests import Unknown, WriteOk, WriteRequest
@@ -11,6 +10,7 @@ from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from kvstore.storage.request_log import RequestId
+from tests.support import commands
 from tests.support.in_process_cluster import Delivery, form_cluster
 
 KEY = b"config/key"
@@ -32,8 +32,7 @@ async def test_retry_across_a_change_of_policy_is_not_applied_again(is_result_lo
     await node.policies.change(b"config/", Policy(keep_versions=5), 5.0)
     assert await node.policies.announce(5.0) == ()
 
-    enforcer = PolicyEnforcer(node.services, node.policies, node.coordinator, transact=node.router.transact)
-    (retried,) = await enforcer.write([request], 5.0, None)
+    retried = await commands.submit(node, request)
 
     assert (await cluster.get(0, KEY)).record.value == b"second"
     if is_result_lost:
@@ -55,8 +54,8 @@ async def test_retry_across_a_change_of_policy_fails_until_it_reaches_its_higher
     await node.policies.change(b"config/", Policy(keep_versions=5), 5.0)
     assert await node.policies.announce(5.0) == ()
 
-    assert isinstance(await node.router.write(replace(request, needed=3)), Unknown)
+    assert isinstance(await commands.submit(node, replace(request, needed=3)), Unknown)
 
     cluster.network.heal()
-    assert (await node.router.write(replace(request, needed=3))).version == first.version
+    assert (await commands.submit(node, replace(request, needed=3))).version == first.version
     assert cluster.values_on_disk(KEY) == [b"first"] * 3

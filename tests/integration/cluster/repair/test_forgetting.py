@@ -34,6 +34,7 @@ from kvstore.cluster.replica import fenced_rows
 from kvstore.cluster.replica.purging import Purger
 from kvstore.storage.request_log import RequestId
 from tests.integration.cluster.lock_clients import LockClient, lock_managed_by
+from tests.support import commands
 from tests.support.in_process_cluster import Delivery, form_cluster
 from tests.support.tiers import quick_first
 
@@ -210,11 +211,11 @@ async def test_retry_gets_its_result_although_its_token_was_retired_in_between()
     request_id = RequestId(1, 1, cluster.nodes[0].ballots.now_ms(), 0)
     request = WriteRequest(b"key", b"v", "", Level.STRONG, 2, 5, fence=leader, request_id=request_id)
     primary, other, _ = cluster.topology.replicas_of(b"key")
-    first = await cluster.nodes[primary].router.write(request)
+    first = await commands.submit(cluster.nodes[primary], request)
     await release()
     await acquire(cluster)
     assert isinstance(await cluster.put(other, b"new", b"v", fence=leader), Conflict)
-    retry = await cluster.nodes[other].router.write(request)
+    retry = await commands.submit(cluster.nodes[other], request)
     assert (type(retry), retry.version) == (WriteOk, first.version)
 
 

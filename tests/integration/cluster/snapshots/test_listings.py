@@ -22,6 +22,7 @@ from kvstore.storage.ranges import KeyRange
 from kvstore.storage.record import Record, is_intent
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
 from tests.integration.cluster.request_helpers import assert_written, put_all, timed
+from tests.support import commands
 from tests.support.in_process_cluster import ROUND_TRIP_S, BatchOutcomes, Cluster, Delivery, form_cluster, until
 from tests.support.snapshot_listings import snapshot_page
 
@@ -61,7 +62,7 @@ async def test_listings_finish_under_constant_writes_and_delay_only_their_range(
             if kind == "transfer":
                 keys = KEYS[2 * via : 2 * via + 2]
                 moves = [(key, AtomicOperation(AddAction(by))) for key, by in zip(keys, ("1", "-1"), strict=True)]
-                work = cluster.nodes[via].router.transact(TransactionRequest(moves, 2, 5.0))
+                work = commands.submit(cluster.nodes[via], TransactionRequest(moves, 2, 5.0))
             else:
                 level = Level.WEAK if kind == "in/weak" else Level.STRONG
                 work = cluster.put(via, f"{kind}/{via}/{number % 3}".encode(), b"0", level=level)
@@ -95,7 +96,7 @@ async def test_listing_finishes_although_each_write_takes_longer_than_a_hold() -
         await asyncio.sleep(via * HOLD_S)
         moves = [(key, AtomicOperation(AddAction("0"))) for key in KEYS[2 * via : 2 * via + 2]]
         while True:
-            await cluster.nodes[via].router.transact(TransactionRequest(moves, 2, 5.0))
+            await commands.submit(cluster.nodes[via], TransactionRequest(moves, 2, 5.0))
 
     writers = [asyncio.create_task(transfer(via)) for via in range(3)]
     await asyncio.sleep(1.0)
@@ -108,7 +109,7 @@ async def test_hold_expires_by_itself_and_delays_only_the_held_keys_of_a_batch()
     await cluster.send(0, HoldWrites("never released", [KeyRange(b"in/", b"in0")], round(HOLD_S * 1000)))
     outcomes = BatchOutcomes()
     writes = [WriteRequest(key, b"1", "", Level.STRONG, 2, 5.0) for key in (b"in/1", b"out/1")]
-    cluster.nodes[0].router.begin_writes(writes, 5.0, outcomes)
+    commands.begin_group(cluster.nodes[0], writes, 5.0, outcomes)
     await asyncio.sleep(HOLD_S / 2)
     assert list(outcomes) == [1]
     await asyncio.sleep(HOLD_S)
@@ -119,7 +120,7 @@ async def test_delayed_transaction_also_waits_for_a_later_hold_of_its_other_keys
     cluster = await form_cluster()
     await cluster.send(0, HoldWrites("first", [KeyRange(b"a", b"b")], 1_000))
     operations = [(key, AtomicOperation(AddAction())) for key in (b"a", b"b")]
-    transaction = asyncio.create_task(cluster.nodes[0].router.transact(TransactionRequest(operations, 2, 5.0)))
+    transaction = asyncio.create_task(commands.submit(cluster.nodes[0], TransactionRequest(operations, 2, 5.0)))
     await asyncio.sleep(0.01)
     await cluster.send(0, HoldWrites("second", [KeyRange(b"b", b"c")], 1_000))
     await cluster.send(0, ReleaseWrites("first"))
@@ -162,7 +163,7 @@ async def test_listing_resolves_the_intents_of_a_coordinator_that_has_died() -> 
     cluster = await cluster_with_keys()
     cluster.network.add_rule(Delivery.DELIVERED, reply_delay_s=ROUND_TRIP_S)
     moves = [(key, AtomicOperation(AddAction("1"))) for key in KEYS]
-    transaction = asyncio.create_task(cluster.nodes[2].router.transact(TransactionRequest(moves, 2, 5.0)))
+    transaction = asyncio.create_task(commands.submit(cluster.nodes[2], TransactionRequest(moves, 2, 5.0)))
     await until(lambda: is_intent(cluster.nodes[0].replica.peek(KEYS[-1]).record))
     transaction.cancel()
     cluster.network.cut_off(2)

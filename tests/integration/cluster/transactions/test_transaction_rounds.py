@@ -28,6 +28,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 from tests.integration.cluster.replica_helpers import ballot_above_all
 from tests.integration.cluster.request_helpers import keys_with_same_replicas, put_all
+from tests.support import commands
 from tests.support.in_process_cluster import ROUND_TRIP_S, Cluster, Delivery, form_cluster, until
 from tests.support.message_recorder import record_requests
 
@@ -143,7 +144,7 @@ async def test_weak_read_of_a_majority_shows_a_committed_value_just_after_a_weak
     cluster, keys = await with_two_keys()
     node = cluster.nodes[2]
     change = ChangeRequest(keys[0], AppendAction(b"!", "", 100), 0, Level.WEAK, 5.0)
-    await await_callback(partial(node.router.begin_change, change))
+    await await_callback(partial(commands.begin, node, change))
     await until(lambda: cluster.values_on_disk(keys[0]) == [b"old!"] * 3)
     hold_back(cluster, ResolveIntent)
     assert isinstance(await write_new(cluster, keys), TxnCompleted)

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 import kvstore
-from kvstore.api.headers.sessions import KEYS_MAX, SessionVersions
+from kvstore.cluster.model.sessions import KEYS_MAX, SessionVersions
 from tests.specification.comparison import require
 from tests.specification.rules import documents
 from tests.specification.rules.commands.base import flags

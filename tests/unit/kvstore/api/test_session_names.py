@@ -4,7 +4,7 @@ from hashlib import sha256
 
 import pytest
 
-from kvstore.api.headers.sessions import KEYS_MAX, NEW, SessionVersions
+from kvstore.cluster.model.sessions import KEYS_MAX, NEW, SessionVersions
 
 VERSION = 1 << 57
 ENCRYPTION_KEY = bytes(range(32))

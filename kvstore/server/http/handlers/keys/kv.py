@@ -6,43 +6,42 @@ RequestContext.parse_cache, because clients send the same headers again and agai
 """
 
 from functools import partial
+from typing import Any
 
 import msgspec
 from msgspec.structs import astuple, replace
 
 from kvstore.api.failures.error_mapping import expires_in_s
-from kvstore.api.idempotency.request_ids import LOGGED, from_uuid7
+from kvstore.api.headers.sessions import HEADER as SESSION
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.paths import COPY, VALUE_LENGTH
-from kvstore.api.rules.validation import invalid_parameter, reject_with_bound
+from kvstore.api.rules.validation import reject_with_bound
+from kvstore.cluster.commands.command import Command, Kind, OnOutcome
+from kvstore.cluster.commands.sessions import record_read
 from kvstore.cluster.model.consistency import BOUNDED, Level
 from kvstore.cluster.model.history import Author
-from kvstore.cluster.model.operations import SetAction
+from kvstore.cluster.model.operations import AtomicOperation, SetAction
 from kvstore.cluster.model.requests import (
     Condition,
     Conflict,
     FencedReadOutcome,
     FencingToken,
     NodeOverloaded,
-    NoDiskSpace,
     ReadOk,
     ReadRequest,
     VersionMissing,
     WriteOk,
-    WriteOutcome,
-    WriteRequest,
 )
-from kvstore.server.http.admission.value_budget import SMALL_BYTES
-from kvstore.server.http.handlers.copies import require_not_promoted
+from kvstore.errors import KvstoreError
+from kvstore.server.http.handlers.commands.retry_keys import put_request_id
+from kvstore.server.http.handlers.commands.submitter import RequestSubmitter, run
 from kvstore.server.http.handlers.keys import atomic_operations
-from kvstore.server.http.idempotency import keys, uuids
 from kvstore.server.http.parsing.conditions import (
     IDEMPOTENCY_KEY,
     Preconditions,
     fence_from_headers,
     parse_preconditions,
     queue_ticket_from_headers,
-    retry_condition,
     write_condition,
 )
 from kvstore.server.http.parsing.media_types import content_type_to_store, require_acceptable
@@ -59,11 +58,9 @@ from kvstore.server.http.responses.receipts import (
     proven_age_field,
 )
 from kvstore.server.http.responses.response import JSON_HEADERS, NOSNIFF, Response
-from kvstore.server.member.cluster_operations import OnOutcome
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.storage.ballot import unix_ms_of, version_text
 from kvstore.storage.record import Record
-from kvstore.storage.request_log import RequestId
 
 _SANDBOX = "Content-Security-Policy: sandbox\r\n"
 """The header that stops a stored HTML page from running scripts in this node's origin when a browser opens it."""
@@ -98,10 +95,11 @@ class _WriteHeaders(msgspec.Struct, frozen=True, gc=False):
     queue_ticket: int | None
     author: Author
     is_copy: bool
+    has_session: bool
 
 
 async def get(context: RequestContext) -> None:
-    await sessions.require_seen(context, context.name, is_read=True)
+    await sessions.require_seen(context, context.name)
     begin_get(context, b"")
 
 
@@ -122,8 +120,9 @@ def begin_get(context: RequestContext, body: bytes) -> None:
         in_session = context.session is not None or _is_python_session(context)
         read = replace(read, max_staleness_s=params.max_staleness_s, in_session=in_session)
     respond: OnOutcome = partial(context.build_and_send, _read_response, context, read, condition)
-    if fence is not None:
-        respond = sessions.recording_conflict(context, read.key, respond)
+    if fence is not None and context.session is not None:
+        record_conflict = context.service.cluster.pipeline.sessions.record_conflict
+        respond = partial(record_conflict, context.session, read.key, read.timeout_s, respond)
     if context.service.budget.try_reserve(context, context.name):
         context.service.cluster.begin_read(read, respond)
     else:
@@ -145,7 +144,6 @@ async def put_or_delete(context: RequestContext) -> None:
     context.reparse_query()
     if context.params.level is not level:  # A policy has changed, and the new level may not allow the headers.
         write_headers = _check_headers(context)
-    await sessions.require_seen(context, context.name, is_read=False)
     _write(context, write_headers, body if is_put else None)
 
 
@@ -172,125 +170,67 @@ def _check_headers(context: RequestContext) -> _WriteHeaders:
     return parsed
 
 
-def _write(
-    context: RequestContext, write_headers: _WriteHeaders, value: bytes | None, request_id: RequestId | None = None
-) -> None:
-    """Start a put, or a delete if `value` is None. `request_id` is given once uuids.prepare() has accepted it.
-
-    A write that keeps the TTL, or that needs an idempotency record, runs as an atomic operation.
-    """
-    params = context.params
-    condition, preconditions, fence, content_type, queue_ticket, _, is_copy = astuple(write_headers)
-    if is_copy:
-        context.run_in_task(partial(_write_unless_promoted, context, write_headers, value))
+def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes | None) -> None:
+    """Start a put, or a delete if `value` is None."""
+    params, key = context.params, context.name
+    condition, preconditions, fence, content_type, queue_ticket, author, is_copy, has_session = astuple(write_headers)
+    if params.keep_ttl:
+        context.run_in_task(partial(atomic_operations.write, context, SetAction(value, content_type, True)))
         return
-    above = context.service.cluster.write_above(params.at_least) if params.at_least else 0
-    has_key = bool(params.idempotency) or IDEMPOTENCY_KEY in context.request.headers
-    if has_key and request_id is None and not params.keep_ttl and preconditions is None:
-        if (uuid := keys.uuid_of(context)) is None:
-            request_id = keys.request_id_of(context, b"delete" if value is None else b"put", value)
-            params = context.params
-        else:
-            request_id = from_uuid7(uuid, uuids.put_checksum(value, content_type, condition, fence, params.ttl_ms))
-            if not uuids.is_ready(context, request_id):
-                context.run_in_task(partial(_write_after_preparing, context, write_headers, value, request_id))
-                return
-    if params.keep_ttl or (has_key and request_id is None):
-        context.body = value or b""
-        context.run_in_task(partial(atomic_operations.write, context, SetAction(value, content_type, params.keep_ttl)))
-        return
-    if condition.kind:
-        remembered_ticket = context.client.queue_tickets.pop(context.name, 0)
+    retry_key = request_id = None
+    if params.idempotency or IDEMPOTENCY_KEY in context.request.headers:
+        retry_key, request_id = put_request_id(context, value, content_type, condition, fence)
+    if condition.kind and (retry_key is None or request_id is not None):
+        remembered_ticket = context.client.queue_tickets.pop(key, 0)
         queue_ticket = remembered_ticket if queue_ticket is None else queue_ticket
-    write = WriteRequest(
-        key=context.name,
-        value=value,
-        content_type=content_type,
-        level=params.level,
-        needed=params.writes_needed,
-        timeout_s=params.timeout_s,
-        condition=condition,
-        ttl_ms=params.ttl_ms,
-        fence=fence,
-        queue_ticket=queue_ticket or 0,
-        request_id=request_id,
-        above=above,
-    )
-    stored, sent = context.service.cluster.sizes.size_bound(write.key), len(value or b"")
-    is_small = stored is not None and stored + sent <= SMALL_BYTES
-    if is_small or context.service.budget.try_reserve_sizes(context, stored, sent):
-        _begin_write(context, write, write_headers)
-    else:
-        context.run_in_task(partial(_write_after_waiting, context, write, write_headers))
+    action, submitter = SetAction(value, content_type), RequestSubmitter(context, preconditions, is_copy)
+    operations = [
+        (key, AtomicOperation(action, condition, None, fence, params.ttl_ms, queue_ticket or 0, 0, request_id))
+    ]
+    level, needed, timeout_s = params.level, params.writes_needed, params.timeout_s
+    command = Command(Kind.WRITE, operations, level, needed, timeout_s, author, submitter, retry_key, params.at_least)
+    if has_session or preconditions:
+        command.session = sessions.attach(context)
+        command.condition_for = None if preconditions is None else preconditions.condition_for
+    respond = partial(context.build_and_send, _write_response, context, command)
+    if not context.service.cluster.pipeline.begin_plain(command, respond):
+        context.run_in_task(partial(_write_in_stages, context, command))
 
 
-async def _write_unless_promoted(context: RequestContext, write_headers: _WriteHeaders, value: bytes | None) -> None:
-    await require_not_promoted(context)
-    _write(context, replace(write_headers, is_copy=False), value)
+async def _write_in_stages(context: RequestContext, command: Command) -> Response:
+    outcome = await run(context, command)
+    respond = _write_response if command.kind is Kind.WRITE else atomic_operations.response
+    return respond(context, command, outcome)
 
 
-async def _write_after_preparing(
-    context: RequestContext, write_headers: _WriteHeaders, value: bytes | None, request_id: RequestId
-) -> None:
-    await uuids.prepare(context, request_id)
-    _write(context, write_headers, value, request_id)
-
-
-async def _write_after_waiting(context: RequestContext, write: WriteRequest, headers: _WriteHeaders) -> None:
-    """Wait until memory can be reserved for the value, then start the write."""
-    left_s = await context.service.budget.reserve_key(context, write.key, len(write.value or b""))
-    _begin_write(context, replace(write, timeout_s=left_s), headers)
-
-
-def _begin_write(context: RequestContext, write: WriteRequest, headers: _WriteHeaders) -> None:
-    """Send a put or delete to the cluster.
-
-    With preconditions, the first attempt only finds out the current version. If that version satisfies the
-    preconditions, a second attempt writes on the condition that the key still has it.
-    """
-    respond: OnOutcome = partial(context.build_and_send, _write_response, context, write)
-    if context.session is not None:
-        respond = sessions.recording_conflict(context, write.key, respond)
-    if (preconditions := headers.preconditions) is None:
-        context.service.cluster.begin_write(write, respond, headers.author)
-        return
-
-    def on_first_outcome(outcome: WriteOutcome) -> None:  # not recursive, which would be a reference cycle
-        if (found := retry_condition(preconditions, outcome)) is None:
-            respond(outcome)
-        else:
-            context.service.cluster.begin_write(replace(write, condition=found), respond, headers.author)
-
-    context.service.cluster.begin_write(write, on_first_outcome, headers.author)
-
-
-def _write_response(context: RequestContext, write: WriteRequest, outcome: WriteOutcome) -> Response:
+def _write_response(context: RequestContext, command: Command, outcome: Any) -> Response:
     """Build the response to a write from its outcome. Raises Problem if the write failed."""
-    level = write.level
-    view = context.service.view
+    key, operation = command.operations[0]
+    level, view = command.level, context.service.view
     if not isinstance(outcome, WriteOk):
-        if isinstance(outcome, NoDiskSpace) and not outcome.is_for_history and _may_drop_key(context, write):
-            raise invalid_parameter("idempotency", keys.DELETE_WITHOUT_KEY)
-        problem = key_problem(view, write, outcome)
-        context.idempotency.has_record = write.request_id is not None and isinstance(outcome, Conflict)
-        if isinstance(outcome, NodeOverloaded) and not write.condition.kind:
-            context.service.overload.note_hot_key(write.key, outcome.retry_after_s, write.timeout_s)
-        if isinstance(outcome, Conflict) and outcome.queue_ticket:
-            if len(context.client.queue_tickets) >= QUEUE_TICKETS_MAX:
-                context.client.queue_tickets.clear()
-            context.client.queue_tickets[write.key] = outcome.queue_ticket
-            context.exclude_from_latency()
-            problem.fields = {**problem.fields, "turn": outcome.queue_ticket}
-        raise problem
-    if context.session is not None:
-        context.session.record(write.key, outcome.version)
+        raise _write_problem(context, command, outcome)
     version = version_text(outcome.version)
-    receipt = format_receipt(view, level, write.needed, outcome.acks, outcome.replicas)
+    receipt = format_receipt(view, level, command.needed, outcome.acks, outcome.replicas)
     if outcome.hinted:
         receipt += flag_fields(delivery_flags(outcome))
-    etag = "" if write.value is None else f'ETag: "{version}"\r\n'
-    body = _encode(WriteReceipt(write.key.decode(), version, level, outcome.acks, view.topology.n))
+    etag = "" if operation.action.value is None else f'ETag: "{version}"\r\n'  # type: ignore[union-attr]
+    body = _encode(WriteReceipt(key.decode(), version, level, outcome.acks, view.topology.n))
     return Response(200, f"{etag}{JSON_HEADERS}KV-Receipt: {receipt}\r\n", body)
+
+
+def _write_problem(context: RequestContext, command: Command, outcome: Any) -> KvstoreError:
+    key, operation = command.operations[0]
+    problem = atomic_operations.write_problem(context, command, outcome)
+    context.idempotency.has_record = operation.request_id is not None and isinstance(outcome, Conflict)
+    if isinstance(outcome, NodeOverloaded) and not operation.condition.kind:
+        context.service.overload.note_hot_key(key, outcome.retry_after_s, command.timeout_s)
+    if isinstance(outcome, Conflict) and outcome.queue_ticket:
+        if len(context.client.queue_tickets) >= QUEUE_TICKETS_MAX:
+            context.client.queue_tickets.clear()
+        context.client.queue_tickets[key] = outcome.queue_ticket
+        context.exclude_from_latency()
+        problem.fields = {**problem.fields, "turn": outcome.queue_ticket}
+    return problem
 
 
 def _read_response(
@@ -312,7 +252,7 @@ def _read_response(
     if found.is_estimate:
         receipt += ESTIMATE
     if context.session is not None:
-        sessions.record_read(context.session, read.key, found)
+        record_read(context.session, read.key, found)
     try:  # 404 and 406 take precedence over conditional headers (RFC 9110, section 13.2.1).
         if record is None or record.value is None:
             deleted_header = "" if record is None else f"KV-Deleted: {version_text(record.version)}\r\n"
@@ -343,11 +283,6 @@ def _is_python_session(context: RequestContext) -> bool:
     return "at-least=" in context.query
 
 
-def _may_drop_key(context: RequestContext, write: WriteRequest) -> bool:
-    """Return True for a delete whose idempotency key is optional. Just after a policy change, that key needs space."""
-    return write.value is None and context.params.idempotency in ("auto", LOGGED)
-
-
 def _version_headers(view: ClusterView, record: Record) -> str:
     """Return the header lines that give a value's version and expiry, and tell caches to revalidate every time."""
     lines = f'ETag: "{record.version:016x}"\r\nCache-Control: no-cache\r\n'
@@ -363,7 +298,8 @@ def _parse_write_headers(context: RequestContext) -> _WriteHeaders:
     fence = fence_from_headers(headers, level, is_read=False)
     content_type = content_type_to_store(headers) if context.request.method == "PUT" else ""
     ticket = queue_ticket_from_headers(headers)
-    return _WriteHeaders(condition, preconditions, fence, content_type, ticket, context.author, COPY in headers)
+    flags = COPY in headers, SESSION in headers
+    return _WriteHeaders(condition, preconditions, fence, content_type, ticket, context.author, *flags)
 
 
 def _precondition_failed(version: int) -> Problem:

@@ -11,11 +11,10 @@ from kvstore.api.operations import OPERATIONS, Operands, OperationSpec
 from kvstore.api.rules import validation
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation
-from kvstore.cluster.model.outbox import ChangeRequest
-from kvstore.cluster.model.requests import ALWAYS, Condition, FencingToken
+from kvstore.cluster.model.operations import Action, AddAction, AtomicOperation
+from kvstore.cluster.model.requests import ALWAYS, IF_ABSENT, Condition, FencingToken
 from kvstore.server.http.access.authorization import permissions_of
-from kvstore.server.http.parsing.conditions import IF_ABSENT, parse_fence, parse_if_match
+from kvstore.server.http.parsing.conditions import parse_fence, parse_if_match
 from kvstore.server.http.parsing.parameters import QueryParams, parse_field, parse_ttl
 
 
@@ -49,15 +48,12 @@ def parse_atomic(operation: BatchOperation, level: Level, value_bytes_max: int) 
     return AtomicOperation(action, condition, None, parse_fence_field(operation, level), ttl_ms)
 
 
-def weak_change(key: bytes, edit: AtomicOperation, params: QueryParams) -> ChangeRequest:
-    """Return the request that passes a weak or eventual increment or append to the outbox. Raises NeedsStrong."""
-    action = edit.action
-    assert isinstance(action, AddAction | AppendAction)
+def check_weak_change(action: Action | None, params: QueryParams) -> None:
+    """Raise NeedsStrong if an increment or append has an option that does not work at the request's level."""
     if type(action) is AddAction and (action.minimum or action.maximum):
         validation.require_strong("counter with min or max", params.level, "written")
     if params.writes_needed > 1 and ("w" in params.named or not params.follows_policy):  # A default `w` does not apply.
         validation.require_strong("change with w above 1", params.level, "written")
-    return ChangeRequest(key, action, edit.ttl_ms, params.level, params.timeout_s)
 
 
 def parse_value(text: str | UnsetType, encoded: str | UnsetType, value_bytes_max: int) -> bytes:

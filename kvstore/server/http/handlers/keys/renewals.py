@@ -34,7 +34,7 @@ async def _ttl_after_renewal_s(context: RequestContext) -> float | None:
     service = context.service
     if not service.budget.try_reserve(context, context.name):
         return None
-    found = await service.read_strongly(context.name, context.params.timeout_s * LOOKUP_TIMEOUT_FRACTION)
+    found = await service.cluster.pipeline.node.read(context.name, context.params.timeout_s * LOOKUP_TIMEOUT_FRACTION)
     context.hold_reservation(None)
     if not isinstance(found, ReadOk) or found.record is None or found.record.value is None:
         return None

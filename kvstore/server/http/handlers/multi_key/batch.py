@@ -1,31 +1,91 @@
 """Handles POST /v1/batch, which runs many operations in one request.
 
 A batch is not atomic. Each operation has its own result, and an operation that fails does not affect the others.
-batch_parsing.py parses the body, and batch_run.py runs the operations.
+batch_parsing.py parses the body, and cluster/commands/batches.py runs the operations.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractAsyncContextManager
+from itertools import chain
+from operator import attrgetter
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
-from kvstore.api.headers.sessions import SessionVersions
-from kvstore.api.limits import BATCH_BODY_BYTES_MAX
+from kvstore.api.limits import BATCH_BODY_BYTES_MAX, BATCH_BYTES_MAX
 from kvstore.api.rules import validation
+from kvstore.api.rules.size_limits import check_sent
+from kvstore.cluster.commands.batches import Batch, BulkSubmitter, run_batch
+from kvstore.cluster.commands.command import Kind
+from kvstore.cluster.commands.sessions import Use
 from kvstore.cluster.model.consistency import BOUNDED, Level
-from kvstore.cluster.model.requests import DELIVERY_FLAGS
+from kvstore.cluster.model.history import Author
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
+from kvstore.cluster.model.requests import DELIVERY_FLAGS, NodeOverloaded
+from kvstore.errors import KvstoreError
+from kvstore.server.http.handlers.commands.submitter import RequestSubmitter, explained
 from kvstore.server.http.handlers.copies import exempt_policies, reject_copy_if_promoted
-from kvstore.server.http.handlers.multi_key.batch_parsing import CHANGE_NAMES, ReceivedOperation, parse_batch, summarize
-from kvstore.server.http.handlers.multi_key.batch_run import prepare_run
-from kvstore.server.http.idempotency.replication import FirstAttempt, not_replicated, replicate_keys, time_left_s
+from kvstore.server.http.handlers.keys.operation_fields import PERMISSIONS
+from kvstore.server.http.handlers.multi_key.batch_parsing import (
+    CHANGE_NAMES,
+    ReceivedOperation,
+    parse_batch,
+    parse_operation,
+    summarize,
+)
+from kvstore.server.http.handlers.multi_key.batch_results import BatchResults
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.receipts import batch_receipt, flag_fields, proven_age_field
-from kvstore.server.http.responses.response import REPLAYED, Response, json_response
-from kvstore.storage.ballot import NONE
+from kvstore.server.http.responses.response import Response, json_response
+from kvstore.server.stats.key_sample import KEY_READ, KEY_WRITE
+
+
+class PacedSubmitter(RequestSubmitter, BulkSubmitter, frozen=True):
+    def turn(self, keys: int, timeout_s: float) -> AbstractAsyncContextManager[float]:
+        return self.context.service.overload.bulk.step(keys, timeout_s)
+
+    def overload(self, is_read: bool, timeout_s: float, count: int) -> NodeOverloaded | None:
+        overload = self.context.service.overload
+        admission = overload.reads if is_read else overload.writes
+        return (
+            None if overload.can_meet_deadline(admission, timeout_s, count) else NodeOverloaded(admission.expected_s())
+        )
+
+
+class _BatchSubmitter(PacedSubmitter, frozen=True, kw_only=True):
+    results: BatchResults
+
+    async def admit(self, batch: Any) -> None:
+        """Reserve memory, and only then decode the values. An invalid or forbidden operation fails alone."""
+        context, results, service = self.context, self.results, self.context.service
+        await reject_copy_if_promoted(context)
+        names = map(attrgetter("key"), map(summarize, results.received))
+        keys = [key for name in names if type(name) is str and 0 < len(key := name.encode()) <= KEY_BYTES_MAX]
+        context.traced_keys = chain(context.traced_keys, keys)
+        params = context.params = replace(context.params, timeout_s=batch.left_s)
+        batch.sizes, left_s = await service.budget.reserve_batch(context, keys, context.body_bytes)
+        results.sizes = batch.sizes
+        batch.allow(left_s)
+        context.audit_entries = results.audit_entries()
+        access, sample_key, sent_bytes = service.access, service.key_sample.add, 0
+        for position, received in enumerate(results.received):
+            try:
+                key, operation = parsed = parse_operation(received, params, service.value_bytes_max)
+                if access is not None:
+                    access.require_all(context.caller, PERMISSIONS[received.op], key, operation.fence)  # type: ignore[union-attr]
+            except KvstoreError as error:
+                results.reject(position, error)
+                continue
+            sample_key(KEY_READ if received.op == "get" else KEY_WRITE, key)  # type: ignore[union-attr]
+            sent_bytes += len(getattr(operation.action, "value", None) or b"")
+            if sent_bytes <= BATCH_BYTES_MAX:  # Otherwise only the total size matters.
+                batch.operations.append(parsed)
+                results.positions.append(position)
+        check_sent(sent_bytes)
+        batch.sent_bytes = sent_bytes
 
 
 async def post_batch(context: RequestContext) -> Response:
@@ -40,16 +100,13 @@ async def post_batch(context: RequestContext) -> Response:
     if is_weak_by_default and any(summarize(operation).op in CHANGE_NAMES for operation in operations):
         context.upgrade_to_strong()  # The node's default level never weakens an increment or an append.
     context.count_operations(len(operations))
-    if (session := sessions.attach(context)) is not None:
-        await _follow_session(context, session, operations)
-    service = context.service
-    params = context.params
-    async with service.overload.bulk.step(len(operations), params.timeout_s) as left_s:
-        context.params = replace(params, timeout_s=left_s) if left_s < params.timeout_s else params
-        await reject_copy_if_promoted(context)
-        run = await prepare_run(context, operations)
-        context.audit_entries = run.audit_entries(operations)
-        results = await run.results(operations, exempted)
+    service, params, author = context.service, context.params, Author(context.caller.name, exempt_policies=exempted)
+    batch = Batch(Kind.BULK, [], params.level, params.writes_needed, params.timeout_s, author)
+    batch.reads_needed, batch.max_staleness_s = params.reads_needed, params.max_staleness_s
+    run = BatchResults(context, batch.operations, operations)
+    batch.session, batch.submitter = sessions.attach(context), _BatchSubmitter(context, results=run)
+    await explained(context, run_batch(service.cluster.pipeline, batch, len(operations), _uses(operations), run))
+    params, results = context.params, run.results
     is_bounded = params.max_staleness_s is not None
     receipt = batch_receipt(service.view, BOUNDED if is_bounded else params.level, _replicas_needed(operations, params))
     if is_bounded:
@@ -59,63 +116,16 @@ async def post_batch(context: RequestContext) -> Response:
     return json_response({"results": results}, headers=f"KV-Receipt: {receipt}\r\n")
 
 
-async def _follow_session(
-    context: RequestContext, session: SessionVersions, operations: Sequence[ReceivedOperation]
-) -> None:
-    """Make room for a batch's keys in its session, or else make it strong, and wait for the session's weak changes."""
-    steps = [(each.op, each.key.encode()) for each in map(summarize, operations) if isinstance(each.key, str)]
-    is_weak = context.params.level is not Level.STRONG
-    has_room = session.reserve_all((key, is_weak and op in CHANGE_NAMES) for op, key in steps)
-    last_puts = {key: index for index, (op, key) in enumerate(steps) if op == "put"}
-    # A weak put would overtake the batch's own change of its key, which waits in the outbox.
-    overtakes = any(op in CHANGE_NAMES and index < last_puts.get(key, 0) for index, (op, key) in enumerate(steps))
-    if overtakes or not has_room:
-        context.upgrade_to_strong()
-        is_weak = False
-    await sessions.follow_changes(context, [key for op, key in steps if op == "put"])
-    await sessions.follow_changes(context, [key for _, key in steps], uses_outbox=is_weak)
+def _uses(operations: Sequence[ReceivedOperation]) -> Iterator[Use]:
+    for each in map(summarize, operations):
+        if isinstance(each.key, str):
+            yield each.key.encode(), "change" if each.op in CHANGE_NAMES else "put" if each.op == "put" else "other"
 
 
 def _check_bounded(context: RequestContext, operations: Sequence[ReceivedOperation]) -> None:
     """Check a batch that has a bound on staleness. The replay for an idempotency key would not keep that bound."""
     validation.reject_with_bound(**{str(IDEMPOTENCY_KEY): context.request.headers.get(IDEMPOTENCY_KEY)})
     validation.require_only_gets(any(summarize(each).op in ("put", "delete", *CHANGE_NAMES) for each in operations))
-
-
-async def replicate_replayed(context: RequestContext, first: FirstAttempt) -> Response:
-    """Bring the successful writes of the first attempt to the retry's higher `w`, and return their results."""
-    operations = parse_batch(await context.read_body(BATCH_BODY_BYTES_MAX))
-    results = msgspec.json.decode(first.response.body, type=dict[str, list[dict[str, msgspec.Raw]]])["results"]
-    written = [
-        result
-        for operation, result in zip(operations, results, strict=True)
-        if _field(result, "status") == 200 and summarize(operation).op != "get"
-    ]
-    if not written:
-        return first.response
-    weak_versions: dict[bytes, int] = {}
-    for result in written:
-        key = _field(result, "key").encode()
-        version = NONE if first.level is Level.STRONG else int(_field(result, "version"), 16)
-        if "estimate" in result:  # A weak increment or append is delivered as a strong write.
-            if not isinstance(await context.service.cluster.deliveries.wait(key, version, time_left_s(context)), int):
-                raise not_replicated(context)
-            version = NONE
-        weak_versions[key] = max(version, weak_versions.get(key, NONE))
-    await replicate_keys(context, weak_versions)
-    needed = context.params.writes_needed
-    for result in written:
-        result["acks"] = msgspec.Raw(b"%d" % max(needed, _field(result, "acks")))
-        for flag in DELIVERY_FLAGS:
-            result.pop(flag, None)
-    has_reads = any(summarize(operation).op == "get" for operation in operations)  # They are not repeated.
-    receipt = batch_receipt(context.service.view, first.level, None if has_reads else needed)
-    return json_response({"results": results}, headers=f"KV-Receipt: {receipt}\r\n{REPLAYED}")
-
-
-def _field(result: dict[str, msgspec.Raw], name: str) -> Any:
-    """Decode one field of a recorded result. The others stay raw, so that a replay returns them byte for byte."""
-    return msgspec.json.decode(result[name])
 
 
 def _replicas_needed(operations: Sequence[ReceivedOperation], params: QueryParams) -> int | None:

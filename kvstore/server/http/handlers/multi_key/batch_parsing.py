@@ -1,4 +1,4 @@
-"""Parses the body of a batch request, and converts each operation to a request for the cluster."""
+"""Parses the body of a batch request, and each of its operations."""
 
 from collections.abc import Sequence
 from functools import lru_cache
@@ -11,9 +11,9 @@ from kvstore.api.bodies.operation_json import BatchBody, BatchOperation
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.operations import CHANGES, INCR
 from kvstore.api.rules import validation
-from kvstore.cluster.model.operations import AtomicOperation
-from kvstore.cluster.model.requests import FencingToken, ReadRequest, WriteRequest
+from kvstore.cluster.model.operations import AtomicOperation, GetAction, SetAction
 from kvstore.server.http.handlers.keys.operation_fields import (
+    check_weak_change,
     parse_atomic,
     parse_condition,
     parse_fence_field,
@@ -52,16 +52,6 @@ class OperationSummary(Struct):
 
     op: Any = None
     key: Any = None
-
-
-class BatchChange(Struct, frozen=True, gc=False):
-    """An increment or append in a batch."""
-
-    key: bytes
-    edit: AtomicOperation
-    fence: FencingToken | None
-    value: bytes | None
-    """The bytes to append, which count towards the size limits of the batch."""
 
 
 def parse_batch(body: bytes) -> Sequence[ReceivedOperation]:
@@ -112,33 +102,33 @@ def summarize(received: ReceivedOperation) -> OperationSummary | BatchOperation:
 
 def parse_operation(
     received: ReceivedOperation, params: QueryParams, value_bytes_max: int
-) -> ReadRequest | WriteRequest | BatchChange:
-    """Validate one operation of a batch, and return its request. Raises BadRequest."""
+) -> tuple[bytes, AtomicOperation]:
+    """Validate one operation of a batch, and return it with its key. Raises BadRequest."""
     operation = received if isinstance(received, BatchOperation) else decode_json(received, BatchOperation)
     key = validation.key(operation.key.encode())
     level = params.level
     if operation.op in CHANGE_NAMES:
-        edit = parse_atomic(operation, level, value_bytes_max)
-        return BatchChange(key, edit, edit.fence, getattr(edit.action, "value", None))
+        change = parse_atomic(operation, level, value_bytes_max)
+        check_weak_change(change.action, params)
+        return key, change
     if not operation.by is operation.min is operation.max is UNSET:
         reject_fields(operation, tuple(INCR.integers))
     if operation.op == "get":
         reject_fields(operation, (*_PUT_ONLY_FIELDS, "if_match", "create"))
         fence = parse_fence_field(operation, level)
-        if (bound_s := params.max_staleness_s) is not None:
+        if params.max_staleness_s is not None:
             validation.reject_with_bound(fence=fence)
-        return ReadRequest(key, level, params.reads_needed, params.timeout_s, fence, max_staleness_s=bound_s)
+        return key, AtomicOperation(GetAction(), fence=fence)
     if operation.op == "delete":
         reject_fields(operation, _PUT_ONLY_FIELDS)
-        value = None
-        content_type = ""
+        action = SetAction(None)
     else:
         value = parse_value(operation.value, operation.value_base64, value_bytes_max)
-        content_type = _valid_content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
-    needed = params.writes_needed
+        action = SetAction(value, _valid_content_type(operation.content_type or DEFAULT_CONTENT_TYPE))
     if operation.if_match is operation.create is operation.ttl is operation.fence is UNSET:  # This is a bulk load.
-        return WriteRequest(key, value, content_type, level, needed, params.timeout_s)
+        return key, AtomicOperation(action)
     condition = validation.condition(parse_condition(operation), level)
     fence = parse_fence_field(operation, level)
-    ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl)
-    return WriteRequest(key, value, content_type, level, needed, params.timeout_s, condition, ttl_ms, fence)
+    return key, AtomicOperation(
+        action, condition, None, fence, 0 if operation.ttl is UNSET else parse_ttl(operation.ttl)
+    )

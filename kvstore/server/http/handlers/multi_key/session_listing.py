@@ -7,11 +7,13 @@ session, but brings those that it has up to date.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from time import monotonic
 
 from msgspec.structs import replace
 
-from kvstore.api.headers.sessions import HEADER, NEW, SessionVersions
+from kvstore.api.headers.sessions import HEADER
+from kvstore.cluster.commands.sessions import READS_AT_ONCE, record_read
 from kvstore.cluster.coordination.reading.page_builder import range_of
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (
@@ -23,11 +25,13 @@ from kvstore.cluster.model.requests import (
     ReplicasUnavailable,
     VersionMissing,
 )
+from kvstore.cluster.model.sessions import NEW, SessionVersions
+from kvstore.cluster.outbox.progress import DELIVERY_SHARE
+from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import failure_problem, key_problem
 from kvstore.server.http.responses.problems import Problem
-from kvstore.server.member.cluster_operations import await_outcome
 from kvstore.storage.ballot import ballot_of
 from kvstore.storage.ranges import KeyRange
 
@@ -52,7 +56,7 @@ async def page_in_session(
     assert session is not None
 
     def left_s() -> float:
-        return max(request.timeout_s - (monotonic() - began_s), request.timeout_s * (1 - sessions.DELIVERY_SHARE))
+        return max(request.timeout_s - (monotonic() - began_s), request.timeout_s * (1 - DELIVERY_SHARE))
 
     if session.is_full:
         context.upgrade_to_strong()
@@ -62,7 +66,7 @@ async def page_in_session(
     request = replace(request, level=context.params.level, needed=context.params.reads_needed)
     listed = range_of(request)
     keys = [key for key in session.named_keys() if key in listed and any(key in part for part in ranges)]
-    await sessions.follow_changes(context, keys, "read", uses_outbox=request.level is not Level.STRONG)
+    await sessions.follow_changes(context, session, keys)
     versions = tuple((key, version) for key in keys if (version := session.version_of(key)))
     if request.level is Level.STRONG:
         await _read_keys(context, versions, left_s)  # Every later strong page or snapshot then has these versions.
@@ -92,7 +96,7 @@ async def _has_unnamed_keys(context: RequestContext, session: SessionVersions) -
     """Ask the members for the keys of the session's waiting changes, and return True if names are still missing."""
     version_max = ballot_of(context.service.view.cluster_time_ms(), 0, 0) * 3 // 2
     if changes := session.unnamed(version_max)[1]:
-        timeout_s = context.params.timeout_s * sessions.DELIVERY_SHARE
+        timeout_s = context.params.timeout_s * DELIVERY_SHARE
         found = await context.service.cluster.deliveries.find(frozenset(changes), timeout_s)
         if isinstance(found, ReplicasUnavailable):
             raise failure_problem(found, "read")
@@ -108,13 +112,13 @@ async def _read_keys(
     """Read keys at the request's level, each at its version or a newer one, and record them in the session."""
     service, level, needed = context.service, context.params.level, context.params.reads_needed
     assert context.session is not None
-    for start in range(0, len(versions), sessions.READS_AT_ONCE):
-        chunk = versions[start : start + sessions.READS_AT_ONCE]
+    for start in range(0, len(versions), READS_AT_ONCE):
+        chunk = versions[start : start + READS_AT_ONCE]
         reads = [ReadRequest(key, level, needed, left_s(), at_least=version) for key, version in chunk]
-        outcomes = await asyncio.gather(*(await_outcome(service.cluster.begin_read, read) for read in reads))
+        outcomes = await asyncio.gather(*(await_callback(partial(service.cluster.begin_read, read)) for read in reads))
         for read, outcome in zip(reads, outcomes, strict=True):
             if isinstance(outcome, VersionMissing):
                 raise Problem("version-lost", VERSION_LOST, outcome="none")
             if not isinstance(outcome, ReadOk):
                 raise key_problem(service.view, read, outcome)
-            sessions.record_read(context.session, read.key, outcome)
+            record_read(context.session, read.key, outcome)

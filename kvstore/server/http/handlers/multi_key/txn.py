@@ -4,6 +4,8 @@ This module parses and authorises the request. The transaction protocol is in cl
 """
 
 from collections.abc import Sequence
+from functools import partial
+from typing import Any
 
 from msgspec import UNSET
 
@@ -12,23 +14,21 @@ from kvstore.api.limits import BATCH_BODY_BYTES_MAX, VALUE_BYTES_CEILING
 from kvstore.api.rules import validation
 from kvstore.api.rules.size_limits import bytes_sent, check_sent
 from kvstore.api.rules.validation import invalid_parameter
+from kvstore.cluster.commands.command import Command, Kind, Operations
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AtomicOperation
-from kvstore.cluster.model.requests import ALWAYS
-from kvstore.cluster.transactions.outcomes import TxnCompleted
+from kvstore.cluster.model.requests import ALWAYS, IF_ABSENT
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.permissions import Permission
+from kvstore.server.http.handlers.commands.rejected_retries import Replay
+from kvstore.server.http.handlers.commands.submitter import command_of, run
 from kvstore.server.http.handlers.keys import atomic_operations
 from kvstore.server.http.handlers.keys.atomic_operations import JsonObject
 from kvstore.server.http.handlers.keys.operation_fields import PERMISSIONS, parse_atomic, parse_value
-from kvstore.server.http.idempotency import atomic_writes
-from kvstore.server.http.idempotency.atomic_writes import Edits
-from kvstore.server.http.idempotency.replays import Replay
-from kvstore.server.http.parsing.conditions import IF_ABSENT, IF_EXISTS, parse_if_match
+from kvstore.server.http.parsing.conditions import IF_EXISTS, parse_if_match
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.parsing.parameters import parse_field
 from kvstore.server.http.parsing.policy_defaults import KeyUse
-from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
@@ -59,38 +59,29 @@ async def post_txn(context: RequestContext) -> Response:
     context.count_operations(len(edits))
     for key, edit in edits:
         context.service.key_sample.add(KEY_WRITE if edit.writes else KEY_READ, key)
-    fingerprint = atomic_writes.fingerprint_of(context, edits)
-    completed = await atomic_operations.transact(context, edits, fingerprint)
-    return await _response(context, edits, locations, completed)
+    command = command_of(context, Kind.TRANSACTION, edits)
+    return _response(locations, context, command, await run(context, command))
 
 
 async def look_up_txn(context: RequestContext) -> Replay:
     """Find the stored response to a transaction. Its values may be as large as any node allows."""
     edits, locations = await _parse_request(context, VALUE_BYTES_CEILING)
-    fingerprint = atomic_writes.fingerprint_of(context, edits)
-    sessions.attach(context)
-    found = await atomic_writes.read(context, min(key for key, _ in edits))
-
-    async def replay() -> Response:
-        completed = await atomic_writes.replay(context, found, fingerprint, edits)
-        return await _response(context, edits, locations, completed)
-
-    return replay
+    command = command_of(context, Kind.TRANSACTION, edits)
+    found = await context.service.cluster.pipeline.retries.read(command, min(key for key, _ in edits))
+    return atomic_operations.replay_of(context, command, found, partial(_response, locations))
 
 
-async def _response(
-    context: RequestContext, edits: Edits, locations: list[JsonObject], completed: TxnCompleted
-) -> Response:
-    results = await atomic_operations.results_of(context, edits, completed, locations)
+def _response(locations: list[JsonObject], context: RequestContext, command: Command, outcome: Any) -> Response:
+    results = atomic_operations.results_of(context, command, outcome, locations)
     reported = [
         atomic_operations.result_fields(key, edit.action, result)
-        for (key, edit), result in zip(edits, results, strict=True)
+        for (key, edit), result in zip(command.operations, results, strict=True)
         if edit.action is not None
     ]
-    return json_response({"results": reported}, headers=atomic_operations.success_headers(context, completed))
+    return json_response({"results": reported}, headers=atomic_operations.success_headers(context, command, outcome))
 
 
-async def _parse_request(context: RequestContext, value_bytes_max: int) -> tuple[Edits, list[JsonObject]]:
+async def _parse_request(context: RequestContext, value_bytes_max: int) -> tuple[Operations, list[JsonObject]]:
     """Validate and authorise a transaction. Return its comparisons and operations, each with its index for errors.
 
     The decoded JSON is not kept after this function returns, because it holds a second copy of all values.

@@ -11,6 +11,7 @@ from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown,
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, Prepare
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
+from tests.support import commands
 from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, Cluster, Delivery, form_cluster
 from tests.support.message_recorder import RecordedRequests, batched_accepts, record_requests
 from tests.support.tiers import quick_first
@@ -240,7 +241,7 @@ async def test_write_is_not_sent_if_too_few_replicas_remain_at_the_end_of_the_ti
     cluster = await with_cached_keys()
     node = cluster.nodes[0]
     outcomes = list[WriteOutcome]()
-    node.router.begin_write(WriteRequest(KEYS[0], b"new", "", Level.WEAK, 2, 0.5), outcomes.append)
+    commands.begin(node, WriteRequest(KEYS[0], b"new", "", Level.WEAK, 2, 0.5), outcomes.append)
     cluster.network.cut_off(1)
     cluster.network.cut_off(2)
     if not is_own_healthy:

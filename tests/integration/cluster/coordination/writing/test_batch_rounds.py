@@ -39,6 +39,7 @@ from kvstore.cluster.replica.states import BULK_KEYS_MIN
 from kvstore.cluster.write_path.batch import ChangeBatch
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
+from tests.support import commands
 from tests.support.in_process_cluster import (
     DEADLINE_SLACK_S,
     MANY_KEYS,
@@ -68,7 +69,7 @@ def start_batch(
 ) -> BatchOutcomes:
     reported = BatchOutcomes()
     requests = [WriteRequest(key, value, "", Level.STRONG, 2, timeout_s, condition) for key in keys]
-    cluster.nodes[0].router.begin_writes(requests, timeout_s, reported)
+    commands.begin_group(cluster.nodes[0], requests, timeout_s, reported)
     return reported
 
 
@@ -115,7 +116,7 @@ async def test_batches_that_wait_for_the_same_keys_share_proposals() -> None:
 async def test_batch_prepares_first_while_another_node_sends_weak_writes() -> None:
     cluster, keys = await with_new_keys()
     await asyncio.sleep(QUIET_PERIOD_S + 1)
-    await cluster.nodes[1].router.write(WriteRequest(keys[0], b"weak", "", Level.WEAK, 3, 5.0))
+    await commands.submit(cluster.nodes[1], WriteRequest(keys[0], b"weak", "", Level.WEAK, 3, 5.0))
     recorded = record_requests(cluster)
     await put_batch(cluster, keys, b"strong")
     prepares = [request for _, request in recorded if isinstance(request, PrepareMany)]
@@ -210,7 +211,7 @@ async def test_put_skipped_by_one_replica_does_not_split_the_outcomes_of_the_oth
     cluster.network.add_rule(Delivery.DELIVERED, AcceptMany, target=2, reply_delay_s=0.01)
     calls: list[WriteOutcomes] = []
     requests = [WriteRequest(key, b"new", "", Level.STRONG, 2, 5.0) for key in keys]
-    cluster.nodes[0].router.begin_writes(requests, 5.0, calls.append)
+    commands.begin_group(cluster.nodes[0], requests, 5.0, calls.append)
     await asyncio.sleep(1.0)
     assert sorted(len(outcomes) for outcomes in calls) == [1, COUNT - 1]
 
@@ -247,7 +248,7 @@ async def test_callback_that_fails_synchronously_does_not_lose_other_outcomes() 
         raise RuntimeError("this callback fails")
 
     requests = [WriteRequest(key, b"new", "", Level.STRONG, 2, 1.0) for key in MANY_KEYS[:20]]
-    cluster.nodes[0].router.begin_writes(requests, 1.0, report)
+    commands.begin_group(cluster.nodes[0], requests, 1.0, report)
     await asyncio.sleep(2.0)
     assert {type(outcome) for outcome in reported.values()} == {WriteOk, ReplicasUnavailable}
     assert len(reported) == 20
@@ -299,7 +300,7 @@ async def test_batches_keep_their_guarantees_under_random_faults(seed: int) -> N
             )
             for key in random.sample(MANY_KEYS[:60], random.randrange(1, 60))
         ]
-        random.choice(nodes).router.begin_writes(requests, timeout_s, reported)
+        commands.begin_group(random.choice(nodes), requests, timeout_s, reported)
         batches.append((requests, reported, loop.time() + timeout_s))
         await asyncio.sleep(random.choice([0, 0, 0.001, 0.02, 0.1]))
     network.heal()

@@ -1,21 +1,21 @@
 """Tests batches of puts. Puts with the same primary are forwarded together, but each put has its own outcome."""
 
 import asyncio
-import json
 from random import Random
-from types import SimpleNamespace
-from typing import cast
 
 import pytest
 
 from kvstore.cluster.admission.controller import SHORT_QUEUE, WINDOW_S
+from kvstore.cluster.commands import batches
 from kvstore.cluster.coordination.forwarding.forwarder import BATCHED_VALUE_BYTES_MAX
 from kvstore.cluster.coordination.forwarding.primary_handoff import REDIRECT_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import AtomicOperation, GetAction, SetAction
 from kvstore.cluster.model.requests import (
     ALWAYS,
+    IF_ABSENT,
     Condition,
     ConditionKind,
     Conflict,
@@ -39,13 +39,7 @@ from kvstore.cluster.protocol.messages.replication import (
     Unhealthy,
     has_more,
 )
-from kvstore.server.auth.keyring import AUTH_DISABLED
-from kvstore.server.http.handlers.multi_key import batch_run
-from kvstore.server.http.handlers.multi_key.batch_parsing import parse_batch
-from kvstore.server.http.handlers.multi_key.batch_run import BatchRun
-from kvstore.server.http.parsing.parameters import QueryParams
-from kvstore.server.http.pipeline.service import HttpService
-from kvstore.server.stats.key_sample import KeySample
+from tests.support import commands
 from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, BatchOutcomes, Cluster, Delivery, form_cluster
 from tests.support.message_recorder import RecordedRequests, record_requests
 from tests.support.tiers import quick_first
@@ -67,7 +61,7 @@ def start_batch(
     requests = [
         WriteRequest(key, value, "", Level.STRONG, needed, 99.0, (conditions or {}).get(key, ALWAYS)) for key in keys
     ]
-    cluster.nodes[via].router.begin_writes(requests, timeout_s, reported)
+    commands.begin_group(cluster.nodes[via], requests, timeout_s, reported)
     return reported
 
 
@@ -233,7 +227,7 @@ async def test_failing_callback_does_not_lose_other_outcomes() -> None:
         raise RuntimeError("this callback fails")
 
     requests = [WriteRequest(key, b"new", "", Level.STRONG, 2, 5.0) for key in KEYS]
-    cluster.nodes[0].router.begin_writes(requests, 5.0, report)
+    commands.begin_group(cluster.nodes[0], requests, 5.0, report)
     await asyncio.sleep(1.0)
     assert len(reported) == len(KEYS)
     assert all(isinstance(outcome, WriteOk) for outcome in reported.values())
@@ -361,82 +355,38 @@ async def test_hanging_put_does_not_make_admission_control_reject_other_writes()
     assert admission.can_finish_within(0.5)
 
 
-NO_OVERLOAD = SimpleNamespace(reads=None, writes=None, can_meet_deadline=lambda *_: True)
-"""A stand-in for Overload (kvstore/server/http/admission/overload.py) that admits every request."""
-
-
-def operations_of(cluster: Cluster) -> SimpleNamespace:
-    """Return what a batch needs of ClusterOperations, for keys without a policy."""
-    node = cluster.nodes[0]
-    return SimpleNamespace(
-        begin_read=node.router.begin_read,
-        begin_writes=lambda requests, timeout_s, on_outcomes, _: node.router.begin_writes(
-            requests, timeout_s, on_outcomes
-        ),
-    )
-
-
-async def test_http_batch_continues_while_some_puts_hang() -> None:
+async def test_batch_continues_while_some_puts_hang() -> None:
     cluster = await form_cluster()
     for node_id in (1, 2):
         make_writes_hang(cluster, keys_with_primary(cluster, node_id, MANY_KEYS[:100])[0])
-    body = {"operations": [{"op": "put", "key": key.decode(), "value": "new"} for key in MANY_KEYS]}
-    service = SimpleNamespace(
-        cluster=operations_of(cluster),
-        value_bytes_max=1 << 20,
-        view=SimpleNamespace(node_name="n0", topology=cluster.topology, describe_unhealthy=lambda: None),
-        overload=NO_OVERLOAD,
-        access=None,
-        key_sample=KeySample(),
-    )
-    run = BatchRun(cast(HttpService, service), QueryParams(Level.STRONG, 2, 2, 0.5), "id", AUTH_DISABLED, {})
-    results = await run.results(parse_batch(json.dumps(body).encode()))
-    assert [result["status"] for result in results].count(200) == len(MANY_KEYS) - 2
+    puts = [(key, AtomicOperation(SetAction(b"new"))) for key in MANY_KEYS]
+    outcomes = await commands.run_batch(cluster.nodes[0], puts, Level.STRONG, 2, 0.5)
+    assert [*map(type, outcomes)].count(WriteOk) == len(MANY_KEYS) - 2
 
 
 @pytest.mark.parametrize("seed", quick_first(2, range(8)))
-async def test_http_batch_applies_the_operations_of_a_key_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_batch_applies_the_operations_of_a_key_in_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The results must equal those of sequential execution, however many operations run concurrently."""
     random = Random(seed)
     cluster = await form_cluster(3 if seed % 2 else 5)
-    monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", random.choice([1, 2, 7, 128]))
-    existing = dict[str, str]()
-    service = SimpleNamespace(
-        cluster=operations_of(cluster),
-        value_bytes_max=1 << 20,
-        view=SimpleNamespace(
-            node_name="n0",
-            topology=cluster.topology,
-            describe_unhealthy=lambda: None,
-            cluster_time_ms=cluster.nodes[0].ballots.cluster_time_ms,
-        ),
-        overload=NO_OVERLOAD,
-        access=None,
-        key_sample=KeySample(),
-    )
+    monkeypatch.setattr(batches, "IN_FLIGHT_MAX", random.choice([1, 2, 7, 128]))
+    existing = {}
     for number in range(4):
-        operations: list[dict[str, object]] = []
-        expected: list[tuple[int, str | None]] = []
+        operations, expected = [], []
         for index in range(random.choice([1, 40, 300])):
-            key = f"k{random.randrange(random.choice([1, 8, 60]))}"
-            value = f"{number}-{index}"
-            kind = random.choice(["put", "put", "get", "delete", "create", "invalid"])
+            key = b"k%d" % random.randrange(random.choice([1, 8, 60]))
+            kind = random.choice(["put", "put", "get", "delete", "create"])
+            value = None if kind == "delete" else b"%d-%d" % (number, index)
             if kind == "get":
-                operations.append({"op": "get", "key": key})
-                expected.append((200, existing[key]) if key in existing else (404, None))
-            elif kind == "delete":
-                operations.append({"op": "delete", "key": key})
-                expected.append((200, None))
-                existing.pop(key, None)
-            elif kind == "invalid":
-                operations.append({"op": "put", "key": key})
-                expected.append((400, None))
-            else:
-                is_refused = kind == "create" and key in existing
-                operations.append({"op": "put", "key": key, "value": value, "create": kind == "create"})
-                expected.append((412 if is_refused else 200, None))
-                existing[key] = existing[key] if is_refused else value
-        params = QueryParams(Level.STRONG, 2, random.choice([2, 3]), 20.0)
-        run = BatchRun(cast(HttpService, service), params, "id", AUTH_DISABLED, {})
-        results = await run.results(parse_batch(json.dumps({"operations": operations}).encode()))
-        assert [(result["status"], result.get("value")) for result in results] == expected
+                operations.append((key, AtomicOperation(GetAction())))
+                expected.append((ReadOk, existing.get(key)))
+                continue
+            operations.append((key, AtomicOperation(SetAction(value), IF_ABSENT if kind == "create" else ALWAYS)))
+            is_refused = kind == "create" and existing.get(key) is not None
+            expected.append((Conflict if is_refused else WriteOk, None))
+            existing[key] = existing[key] if is_refused else value
+        outcomes = await commands.run_batch(cluster.nodes[0], operations, Level.STRONG, random.choice([2, 3]), 20.0)
+        records = [getattr(outcome, "record", None) for outcome in outcomes]
+        assert [
+            (type(each), record and record.value) for each, record in zip(outcomes, records, strict=True)
+        ] == expected

@@ -11,6 +11,7 @@ from kvstore.cluster.model.requests import ReadOk, WriteOk, WriteRequest
 from kvstore.cluster.protocol.messages.replication import AcceptMany, PrepareMany
 from kvstore.storage.request_log import RequestId
 from tests.integration.cluster.request_helpers import assert_written, keys_with_same_replicas, put_all
+from tests.support import commands
 from tests.support.in_process_cluster import ROUND_TRIP_S, Cluster, form_cluster
 from tests.support.message_recorder import batched_accepts, record_requests
 
@@ -29,7 +30,7 @@ async def test_retry_gets_the_first_result_after_a_plain_write(event: str, later
     request = retry_safe_put(cluster, key)
     if event == "primary returns":  # Only the other replicas will have the request id.
         directory = await cluster.kill(0)
-    first = await cluster.nodes[1].router.write(request)
+    first = await commands.submit(cluster.nodes[1], request)
     await asyncio.sleep(ROUND_TRIP_S)
     if event == "primary returns":
         await cluster.start_node(0, directory)
@@ -39,7 +40,7 @@ async def test_retry_gets_the_first_result_after_a_plain_write(event: str, later
     else:
         cluster.nodes[0].prepared.clear()
     later = await cluster.put(1, key, later_value)
-    retry = await cluster.nodes[1].router.write(request)
+    retry = await commands.submit(cluster.nodes[1], request)
     first_version, later_version, retry_version = assert_written([first, later, retry])
     assert retry_version == first_version < later_version
     found = await cluster.get(2, key)
@@ -52,7 +53,7 @@ async def test_plain_puts_do_not_read_uncached_records_whose_request_ids_are_old
     cluster = await form_cluster()
     keys = keys_with_same_replicas(cluster, 3)
     for key in keys:
-        assert isinstance(await cluster.nodes[1].router.write(retry_safe_put(cluster, key)), WriteOk)
+        assert isinstance(await commands.submit(cluster.nodes[1], retry_safe_put(cluster, key)), WriteOk)
     await asyncio.sleep(RECENT_RECORD_MS / 1000 + 1)
     cluster.nodes[0].fast_path.note_other_proposer()
     for key in keys:

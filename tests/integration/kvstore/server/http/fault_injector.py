@@ -4,14 +4,33 @@ import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
 from inspect import iscoroutinefunction
+from types import SimpleNamespace
 from typing import Any
 
 from msgspec.structs import replace
 
 from kvstore.cluster.model.requests import ReadRequest, WriteOutcomes, WriteRequest
-from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.runtime.tasks import await_callback, call_safely
 
 OnOutcome = Callable[[Any], None]
+
+
+def inject_faults(operations: Any) -> FaultInjector:
+    """Put an injector in front of ClusterOperations, and between the pipeline and what runs its reads and writes."""
+    node, executor = operations.pipeline.node, operations.pipeline.executor
+    own = {"begin_read": node.router.begin_read, "replicate": node.router.replicate, "transact": executor.transact}
+    injector = FaultInjector(_FirstOf(SimpleNamespace(**own), operations, node.coordinator))
+    node.router = node.coordinator = executor.coordinator = injector
+    executor.transact = lambda request, author: injector.transact(request, author)  # noqa: PLW0108 - a test may patch it
+    return injector
+
+
+class _FirstOf:
+    def __init__(self, *objects: Any) -> None:
+        self._objects = objects
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(next((each for each in self._objects if hasattr(each, name)), None), name)
 
 
 class FaultInjector:
@@ -69,21 +88,26 @@ class FaultInjector:
     def begin_read(self, request: ReadRequest, on_outcome: OnOutcome) -> None:
         self._begin("begin_read", request, on_outcome)
 
-    def begin_write(self, request: WriteRequest, on_outcome: OnOutcome, author: str | None = None) -> None:
-        self._begin("begin_write", request, on_outcome, author)
+    def begin_write(self, request: WriteRequest, on_outcome: OnOutcome) -> None:
+        self._begin("begin_write", request, on_outcome)
 
-    def _begin(self, name: str, request: ReadRequest | WriteRequest, on_outcome: OnOutcome, *more: Any) -> None:
+    async def write(self, request: WriteRequest) -> Any:
+        injected = self._record("write", request)
+        if isinstance(injected, Exception):
+            raise injected
+        outcome = await self.real.write(request) if injected is None else injected
+        return await await_callback(lambda on_outcome: self._deliver(on_outcome, outcome))
+
+    def _begin(self, name: str, request: ReadRequest | WriteRequest, on_outcome: OnOutcome) -> None:
         injected = self._record(name, request)
         if isinstance(injected, Exception):
             raise injected
         if injected is None:
-            getattr(self.real, name)(request, partial(self._deliver, on_outcome), *more)
+            getattr(self.real, name)(request, partial(self._deliver, on_outcome))
         else:
             self._deliver(on_outcome, injected)
 
-    def begin_writes(
-        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcome, author: str | None = None
-    ) -> None:
+    def begin_writes(self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcome) -> None:
         forwarded = []
 
         def on_real_outcomes(outcomes: WriteOutcomes) -> None:
@@ -96,7 +120,7 @@ class FaultInjector:
             else:
                 self._deliver(on_outcomes, [(index, injected)])
         if forwarded:
-            self.real.begin_writes([requests[index] for index in forwarded], timeout_s, on_real_outcomes, author)
+            self.real.begin_writes([requests[index] for index in forwarded], timeout_s, on_real_outcomes)
 
     def _record(self, *call: Any) -> Any:
         """Record a call, and return the outcome to inject for it, or None."""

@@ -22,7 +22,7 @@ from kvstore.server.node import node as node_module
 from kvstore.server.node.prerequisites import ListenAddresses
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.record import Record
-from tests.integration.kvstore.server.http.fault_injector import FaultInjector
+from tests.integration.kvstore.server.http.fault_injector import FaultInjector, inject_faults
 from tests.support.memory_engine import MemoryEngine
 
 WRITTEN_MS = 1_760_000_000_000
@@ -81,7 +81,7 @@ class HttpNode:
         await self._node.stop()
 
     def _create_server(self, config, operations, locks, view, metrics, wall_ms, *, tracer) -> HttpServer:
-        self.operations = FaultInjector(operations)
+        self.operations = inject_faults(operations)
         self.locks = FaultInjector(locks)
         self.view = view
         self.metrics = metrics
@@ -132,6 +132,12 @@ class HttpNode:
         """Fix the time from which the HTTP server computes dates, ages, remaining TTLs and the KV-Time header."""
         self._frozen_ms = unix_ms
         self.view.cluster_time_ms = lambda: unix_ms
+
+    def assume_no_policies(self) -> None:
+        """Let the writes of a node without a quorum reach `operations`, although it cannot read the policies."""
+        policies = self.cluster.policies
+        policies.is_current, policies.prefixes, policies._saved = True, (), b""
+        self.cluster.pipeline._has_lease = lambda: True
 
     def pause_commits(self) -> None:
         """Block the storage engine's commits until resume() is called, which keeps every write in flight."""

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvstore.cluster.model.requests import Unknown, WriteOk
-from kvstore.server.http.handlers.multi_key import batch_run
+from kvstore.server.http.handlers.multi_key import batch_results
 from tests.integration.kvstore.server.http.batch_requests import post_batch
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 
@@ -185,7 +185,7 @@ async def test_failed_operation_is_reported_in_its_own_result(node: HttpNode) ->
 
 
 async def test_total_size_of_returned_values_is_limited(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch_run, "RESPONSE_BYTES_MAX", 10)
+    monkeypatch.setattr(batch_results, "RESPONSE_BYTES_MAX", 10)
     await node.request("PUT", "/v1/kv/k", data=b"123456")
     results = (await post_batch(node, *[{"op": "get", "key": "k"}] * 2)).json["results"]
     assert [result["status"] for result in results] == [200, 413]

@@ -5,24 +5,30 @@ import contextlib
 import json
 from collections.abc import Callable
 from itertools import pairwise
-from math import inf
 from typing import Any
 
 import pytest
 
+from kvstore.cluster.commands import batches
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import NodeOverloaded, ReadOk, Unknown, WriteOk, WriteOutcome, WriteRequest
-from kvstore.server.auth.keyring import AUTH_DISABLED
-from kvstore.server.http.handlers.multi_key import batch_run
-from kvstore.server.http.handlers.multi_key.batch_parsing import parse_batch
-from kvstore.server.http.handlers.multi_key.batch_run import BatchRun
+from kvstore.cluster.model.requests import (
+    InvalidFence,
+    NodeOverloaded,
+    ReadOk,
+    Unknown,
+    WriteOk,
+    WriteOutcome,
+    WriteRequest,
+)
+from kvstore.server.http.handlers.multi_key import batch_results
+from kvstore.server.http.handlers.multi_key.batch_parsing import parse_batch, parse_operation
 from kvstore.server.http.parsing.parameters import QueryParams
-from kvstore.server.member.cluster_operations import await_outcome
 from tests.integration.kvstore.server.http.batch_requests import post_batch
 from tests.integration.kvstore.server.http.fault_injector import OnOutcome
 from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, HttpNode
 from tests.integration.kvstore.server.http.probes import body_bytes, in_flight, is_live, record_tasks, wait_until
 from tests.integration.kvstore.server.http.raw_http import connect, reset
+from tests.support import commands
 
 BOTH_LOOPS = True
 WRITTEN = WriteOk(STORED_VERSION, 1, ("n1",))
@@ -37,11 +43,11 @@ def codes(results: list[dict[str, Any]]) -> list[Any]:
     return [result.get("code", result["status"]) for result in results]
 
 
-def start_batch(node: HttpNode, *operations: Any, timeout_s: float = 5.0) -> asyncio.Task[list[dict[str, Any]]]:
-    """Run a batch in a task, without an HTTP request."""
-    run = BatchRun(node.server.service, QueryParams(Level.STRONG, 1, 1, timeout_s), "id", AUTH_DISABLED, {}, inf)
-    raw = parse_batch(json.dumps({"operations": operations}).encode())
-    return asyncio.get_running_loop().create_task(run.results(raw))
+def start_batch(node: HttpNode, *operations: Any, timeout_s: float = 5.0) -> asyncio.Task[list[Any]]:
+    """Run a batch in a task, without an HTTP request. Its result is the list of outcomes."""
+    received = parse_batch(json.dumps({"operations": operations}).encode())
+    parsed = [parse_operation(each, QueryParams(Level.STRONG, 1, 1), 1_000) for each in received]
+    return asyncio.create_task(commands.run_batch(node.cluster, parsed, Level.STRONG, 1, timeout_s))
 
 
 async def run_ticks(count: int) -> None:
@@ -55,9 +61,7 @@ def intercept_writes(
 ) -> None:
     """Pass each strong write of a batch to `begin`, instead of passing all of them to the cluster in one call."""
 
-    def begin_writes(
-        requests: list[WriteRequest], timeout_s: float, on_outcomes: Callable[[Any], None], _: object
-    ) -> None:
+    def begin_writes(requests: list[WriteRequest], timeout_s: float, on_outcomes: Callable[[Any], None]) -> None:
         for index, request in enumerate(requests):
             begin(request, lambda outcome, index=index: on_outcomes([(index, outcome)]))
 
@@ -68,7 +72,7 @@ def intercept_writes(
 
 
 async def test_operations_in_flight_never_exceed_the_limit(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 3)
+    monkeypatch.setattr(batches, "IN_FLIGHT_MAX", 3)
     gates = [asyncio.Event() for _ in range(8)]
     highest = 0
     running_writes = 0
@@ -77,7 +81,7 @@ async def test_operations_in_flight_never_exceed_the_limit(node: HttpNode, monke
         nonlocal highest, running_writes
         running_writes += 1
         highest = max(highest, running_writes)
-        outcome = await await_outcome(node.operations.begin_write, request)
+        outcome = await node.operations.write(request)
         await gates[int(request.key)].wait()
         running_writes -= 1
         return outcome
@@ -93,16 +97,15 @@ async def test_operations_in_flight_never_exceed_the_limit(node: HttpNode, monke
         await run_ticks(50)
         assert running_writes == left
         gates[number].set()
-    results = await running
-    assert [result["key"] for result in results] == [str(number) for number in range(8)]
-    assert (codes(results), highest) == ([200] * 8, 3)
+    assert [outcome.version for outcome in await running] == [node.records[b"%d" % key].version for key in range(8)]
+    assert highest == 3
 
 
 async def test_synchronously_completed_operations_yield_to_the_event_loop(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a thousand reads from the cache would block every other request."""
-    monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 5)
+    monkeypatch.setattr(batches, "IN_FLIGHT_MAX", 5)
     node.operations.every_outcome = ABSENT
     running = start_batch(node, *({"op": "get", "key": str(number % 20)} for number in range(50)))
     started = [0]
@@ -110,7 +113,7 @@ async def test_synchronously_completed_operations_yield_to_the_event_loop(
         await asyncio.sleep(0)
         started.append(len(node.operations.requests))
     assert max(after - before for before, after in pairwise(started)) == 5
-    assert codes(running.result()) == ["not-found"] * 50
+    assert running.result() == [ABSENT] * 50
 
 
 async def test_batch_creates_no_task_per_operation(node: HttpNode) -> None:
@@ -126,13 +129,13 @@ async def test_batch_creates_no_task_per_operation(node: HttpNode) -> None:
 async def test_queued_operation_gets_only_the_remaining_timeout(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(batches, "IN_FLIGHT_MAX", 2)
     node.operations.hold_outcomes()
     running = start_batch(node, put("a"), put("b"), put("c"), put("d", fence="lock=1"), timeout_s=60.0)
     await node.operations.wait_for_calls(2)
     await asyncio.sleep(0.03)
     node.resume()
-    assert codes(await running) == [200, 200, 200, "bad-fence"]
+    assert [*map(type, await running)] == [WriteOk, WriteOk, WriteOk, InvalidFence]
     first_timeouts = [request.timeout_s for request in node.operations.requests][:2]
     later = node.operations.requests[2:]
     assert all(30.0 < request.timeout_s <= min(first_timeouts) - 0.02 for request in later)
@@ -141,15 +144,16 @@ async def test_queued_operation_gets_only_the_remaining_timeout(
 async def test_operation_still_queued_at_the_deadline_is_not_started(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(batches, "IN_FLIGHT_MAX", 2)
     node.operations.hold_outcomes()
     node.operations.every_outcome = WRITTEN  # A real write might itself miss so short a deadline.
     gets = [{"op": "get", "key": f"k{number}"} for number in range(10)]
-    running = start_batch(node, put("a"), put("b"), put("c", fence="lock=1"), *gets, put("a"), timeout_s=0.1)
+    operations = put("a"), put("b"), put("c", fence="lock=1"), *gets, put("a")
+    running = asyncio.create_task(post_batch(node, *operations, query="?timeout=250ms"))
     await node.operations.wait_for_calls(2)
-    await asyncio.sleep(0.12)
+    await asyncio.sleep(0.27)
     node.resume()
-    results = await running
+    results = (await running).json["results"]
     assert codes(results) == [200, 200] + ["overloaded"] * 12
     assert all("timed out before this operation started" in result["detail"] for result in results[2:])
     assert [result["outcome"] for result in results[2:]] == ["not-applied", *["none"] * 10, "not-applied"]
@@ -260,7 +264,7 @@ async def test_exception_while_building_a_result_affects_only_that_operation(
         raise ValueError(version)
 
     await post_batch(node, put("b"))
-    monkeypatch.setattr(batch_run, "version_text", fail)
+    monkeypatch.setattr(batch_results, "version_text", fail)
     response = await post_batch(node, put("a"), {"op": "get", "key": "b"}, {"op": "get", "key": "absent"}, put("a"))
     assert codes(response.json["results"]) == ["internal", "internal", "not-found", "internal"]
 
@@ -334,7 +338,7 @@ async def test_last_outcome_of_a_cancelled_batch_is_ignored(
 async def test_batch_cancelled_between_two_ticks_starts_no_more_operations(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batch_run, "IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(batches, "IN_FLIGHT_MAX", 2)
     node.operations.every_outcome = ABSENT
     running = start_batch(node, *({"op": "get", "key": str(number)} for number in range(10)))
     await node.operations.wait_for_calls(2)

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from kvstore.cluster.model.requests import ALWAYS, WriteRequest
 from kvstore.storage.ballot import version_text
-from tests.integration.kvstore.server.http.fault_injector import OnOutcome
 from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, WRITTEN_MS, HttpNode
 from tests.integration.kvstore.server.http.probes import record_tasks
 from tests.integration.kvstore.server.http.raw_http import LIVEZ, RawResponse, Stream, connect, read_response, send
@@ -137,7 +136,7 @@ async def send_and_inspect(
     prefix = next(KEY_PREFIXES)
     await node.store(f"{prefix}k".encode(), b"1")
     stream = await connect(node)
-    request = build_request(method, key and prefix + key, headers)
+    request, calls = build_request(method, key and prefix + key, headers), len(node.operations.calls)
     with record_tasks() as tasks:
         if way == "pipelined":
             stream[1].write(LIVEZ + request)
@@ -148,6 +147,8 @@ async def send_and_inspect(
     has_fast_path = (
         method != "DELETE" and key != "" and not headers.startswith(("KV-Fence", "Expect")) and "-Since" not in headers
     )
+    reads_first = method == "PUT" and any(call[0] == "begin_read" for call in node.operations.calls[calls:])
+    has_fast_path &= not reads_first
     assert way == "parsed by aiohttp" or bool(tasks) is not (has_fast_path and way == "cached headers")
     stream[1].close()
     stored = {
@@ -200,16 +201,13 @@ async def test_two_step_conditional_write_does_not_overwrite_a_concurrent_write(
 ) -> None:
     """A list of ETags takes two steps: find the current version, then write only if that version is unchanged."""
     await node.store(b"k", b"1")
-    begin = node.operations.begin_write
+    real = node.operations.real
 
-    def begin_after_another_write(request: WriteRequest, on_outcome: OnOutcome, _: object) -> None:
-        if node.operations.requests:  # This is the second step.
-            other = replace(request, value=b"2", condition=ALWAYS)
-            node.operations.real.begin_write(other, lambda _: begin(request, on_outcome))
-        else:
-            begin(request, on_outcome)
+    async def write_after_another(request: WriteRequest) -> object:
+        await real.write(replace(request, value=b"2", condition=ALWAYS))
+        return await real.write(request)
 
-    monkeypatch.setattr(node.operations, "begin_write", begin_after_another_write)
+    monkeypatch.setattr(node.operations, "write", write_after_another)
     response = await send(await connect(node), build_request("PUT", "k", f"If-Match: {OTHER}, {TAG}"))
     assert response.status == 412
     assert node.records[b"k"].value == b"2"

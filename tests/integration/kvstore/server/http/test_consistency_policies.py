@@ -14,6 +14,7 @@ from kvstore.cluster.model.policies import POLICIES_KEY, Policy, PolicyTable
 from kvstore.cluster.model.requests import ReplicasUnavailable, WriteRequest
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, HttpResponse, StartNode
 from tests.integration.kvstore.server.http.test_token_renewal import call, create
+from tests.support import commands
 from tests.support.tiers import extended
 from tests.support.tokens import ROOT_TOKEN
 
@@ -203,7 +204,7 @@ async def test_retry_of_a_write_from_before_the_policy_gets_its_response(node_of
 async def test_write_that_was_accepted_before_the_node_knew_the_policy_does_not_run(node_of_three: HttpNode) -> None:
     await set_policy(node_of_three, "p/", writes_need="all")
     for level in Level:
-        outcome = await node_of_three.cluster.router.write(WriteRequest(b"p/k", b"1", "text/plain", level, 2, 5.0))
+        outcome = await commands.submit(node_of_three.cluster, WriteRequest(b"p/k", b"1", "text/plain", level, 2, 5.0))
         assert isinstance(outcome, ReplicasUnavailable)
     assert not node_of_three.records
 

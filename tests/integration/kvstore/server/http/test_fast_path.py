@@ -567,7 +567,7 @@ async def test_exception_after_the_response_is_ignored(
 ) -> None:
     begin = node.operations.begin_write
 
-    def begin_and_fail(request: WriteRequest, on_outcome: Callable[[WriteOutcome], None], _: object) -> None:
+    def begin_and_fail(request: WriteRequest, on_outcome: Callable[[WriteOutcome], None]) -> None:
         begin(request, lambda _: None)
         for _ in range(times):
             on_outcome(WriteOk(STORED_VERSION, 1, ("n1",)))
@@ -586,7 +586,7 @@ async def test_outcome_that_arrives_after_an_exception_is_ignored(
 ) -> None:
     begin = node.operations.begin_write
 
-    def begin_and_fail(request: WriteRequest, on_outcome: Callable[[WriteOutcome], None], _: object) -> None:
+    def begin_and_fail(request: WriteRequest, on_outcome: Callable[[WriteOutcome], None]) -> None:
         begin(request, on_outcome)
         raise ValueError("too early")
 

@@ -11,7 +11,6 @@ import kvstore
 from kvstore.api.idempotency import request_ids
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ListRequest, TimedOut, WriteRequest
-from kvstore.server.member.cluster_operations import await_outcome
 from kvstore.storage.ballot import version_text
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.integration.kvstore.server.http.probes import wait_until
@@ -27,7 +26,7 @@ async def test_default_client_write_is_replayed_when_its_response_is_lost(node: 
         first_version = version_text(node.records[b"k"].version)
 
         # Another client overwrites the key, and then the response to the first write is lost.
-        await await_outcome(node.operations.real.begin_write, WriteRequest(b"k", b"second", "", Level.STRONG, 1, 5.0))
+        await node.operations.real.write(WriteRequest(b"k", b"second", "", Level.STRONG, 1, 5.0))
         for connection in list(node.server._listener.open):
             connection.transport.abort()
         node.resume()

@@ -103,6 +103,7 @@ async def test_consistency_quorum_and_timeout_parameters_reach_the_cluster(
     node_without_quorum: HttpNode, level: Level
 ) -> None:
     node = node_without_quorum
+    node.assume_no_policies()
     await node.request("PUT", f"/v1/kv/k?consistency={level}&w=all&timeout=250ms", data=b"v")
     await node.request("GET", f"/v1/kv/k?r=2&timeout=1m&consistency={level}")
     write, read = node.operations.requests
@@ -304,6 +305,7 @@ async def test_failure_detail_says_how_many_replicas_replied(
 
 async def test_receipt_counts_acknowledgements_beyond_the_quorum(node_without_quorum: HttpNode) -> None:
     node = node_without_quorum
+    node.assume_no_policies()
     node.operations.next_outcome = WriteOk(INJECTED_VERSION, 3, ("n1", "n2", "n3"))
     response = await node.request("PUT", "/v1/kv/k?consistency=weak&w=1", data=b"v")
     assert response.json["acks"] == 3

@@ -63,6 +63,7 @@ async def test_put_accepts_exactly_the_values_that_match_the_described_schema(
     node_without_quorum: HttpNode, where: str, name: str, texts: list[str]
 ) -> None:
     node = node_without_quorum  # The values of w depend on the number of replicas.
+    node.assume_no_policies()
     node.operations.every_outcome = WriteOk(STORED_VERSION, 2, ("n1", "n2"))
     parameters = (await node.request("GET", "/openapi.json")).json["paths"]["/v1/kv/{key}"]["put"]["parameters"]
     schema = next(item["schema"] for item in parameters if item["name"] == name)

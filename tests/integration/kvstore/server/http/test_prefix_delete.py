@@ -2,8 +2,8 @@
 
 import pytest
 
+from kvstore.cluster.commands import prefix_deletes
 from kvstore.cluster.model.requests import NodeOverloaded, TimedOut, Unknown
-from kvstore.server.http.handlers.multi_key import batch_run, prefixes
 from tests.integration.kvstore.server.http.batch_requests import post_batch
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 
@@ -14,8 +14,8 @@ KEYS = [f"p/{number:02}" for number in range(25)]
 async def small_pages(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """Store the keys, and make a prefix delete work on ten of them at a time, in blocks of three."""
     await post_batch(node, *({"op": "put", "key": key, "value": "v"} for key in [*KEYS, "q"]))
-    monkeypatch.setattr(prefixes, "DELETED_BYTES_MAX", 10)
-    monkeypatch.setattr(batch_run, "DELETES_PER_BLOCK_MIN", 3)
+    monkeypatch.setattr(prefix_deletes, "DELETED_BYTES_MAX", 10)
+    monkeypatch.setattr(prefix_deletes, "DELETES_PER_BLOCK_MIN", 3)
 
 
 async def remaining_keys(node: HttpNode) -> list[str]:
@@ -31,13 +31,7 @@ async def test_all_pages_are_deleted(node: HttpNode, level: str) -> None:
 async def test_request_that_runs_out_of_time_says_where_to_continue(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    delete_all = batch_run.BatchRun.delete_all
-
-    async def delete_and_run_out_of_time(run: batch_run.BatchRun, keys: list[bytes]) -> list[batch_run.Result]:
-        monkeypatch.setattr(prefixes, "TIMEOUT_FRACTION", -1)
-        return await delete_all(run, keys)
-
-    monkeypatch.setattr(batch_run.BatchRun, "delete_all", delete_and_run_out_of_time)
+    monkeypatch.setattr(prefix_deletes, "TIMEOUT_FRACTION", -1)
     assert (await node.request("DELETE", "/v1/kv?prefix=p/")).json == {"deleted": 10, "next": KEYS[9]}
     assert await remaining_keys(node) == [*KEYS[10:], "q"]
 
@@ -68,7 +62,7 @@ async def test_failed_listing_reports_that_nothing_was_deleted(node: HttpNode, n
 async def test_pages_grow_up_to_their_limit_while_they_are_quick(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in {"LIST_LIMIT_MAX": 2, "PAGE_KEYS_MAX": 8, "PAGE_S": 1e6, "PAGE_TIMEOUT_FRACTION": 1e6}.items():
-        monkeypatch.setattr(prefixes, name, value)
+    for name, value in {"PAGE_KEYS_MIN": 2, "PAGE_KEYS_MAX": 8, "PAGE_S": 1e6, "PAGE_TIMEOUT_FRACTION": 1e6}.items():
+        monkeypatch.setattr(prefix_deletes, name, value)
     assert (await node.request("DELETE", "/v1/kv?prefix=p/&timeout=30s")).json == {"deleted": 25}
     assert [call[1].limit for call in node.operations.calls if call[0] == "list"] == [2, 8, 8, 8]

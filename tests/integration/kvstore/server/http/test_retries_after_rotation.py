@@ -6,7 +6,8 @@ import pytest
 from msgspec import msgpack
 
 from kvstore.api.idempotency.secret_checksums import with_checksum
-from kvstore.server.http.idempotency.record_pointers import REMAINING_MS_MIN, pointer_key
+from kvstore.cluster.commands.retries import records
+from kvstore.cluster.commands.retries.records import pointer_key
 from tests.support.tokens import ROOT_TOKEN
 
 REQUESTS = [
@@ -89,12 +90,12 @@ async def test_record_has_the_key_that_older_releases_compute_and_its_pointer_is
     assert stored(node, b"\0record-pointer/f32446d86553ed93326f5405dbb2a4fc").value == record_id
 
 
-async def test_retry_extends_a_pointer_that_could_expire_before_the_record(node):
+async def test_retry_extends_a_pointer_that_could_expire_before_the_record(node, monkeypatch):
     secret = await create(node)
     await call(node, secret, "POST", "/v1/incr/n", key="once")
     before = stored(node, pointer_key("shop", "once"))
     secret = await rotate(node)
-    node.freeze_http_clock(before.expires_at_ms - REMAINING_MS_MIN + 1)
+    monkeypatch.setattr(records, "REMAINING_MS_MIN", records.POINTER_TTL_MS + 1)
     assert await node.server.service.access.keyring.request_refresh()
     assert (await call(node, secret, "POST", "/v1/incr/n", key="once")).json["value"] == 1
     after = stored(node, pointer_key("shop", "once"))

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.api.headers.sessions import HEADER, KEY_HEADER, SessionVersions
+from kvstore.api.headers.sessions import HEADER, KEY_HEADER
+from kvstore.cluster.model.sessions import SessionVersions
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
 from tests.integration.kvstore.server.http.test_access import ROOT, bearer, create_token, wait_for_token_table
 

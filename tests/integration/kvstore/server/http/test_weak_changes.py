@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.api.headers.sessions import SessionVersions
+from kvstore.cluster.commands.retries import change_ids
 from kvstore.cluster.model.consistency import Level
-from kvstore.server.http.pipeline import change_ids
+from kvstore.cluster.model.sessions import SessionVersions
 from tests.integration.kvstore.server.http.batch_requests import post_batch
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
 from tests.integration.kvstore.server.http.probes import in_flight, wait_until
@@ -131,7 +131,7 @@ async def test_retry_with_a_new_id_is_applied_only_if_no_attempt_can_have_been_s
     for path in (retry(node, "a"), f"{INCR}&change_id=a"):  # The first attempt arrives late.
         assert (await node.request("POST", path)).json["value"] == 1
     for number in range(change_ids.IDS_MAX + 1):
-        node.server.service.change_ids.add(number, print)
+        node.cluster.pipeline.retries.change_ids.add(number, print)
     assert (await node.request("POST", retry(node, "a", after_ms=50_000))).status == 504
     assert (await node.request("GET", READ)).body == b"1"
 

@@ -4,17 +4,19 @@ An idempotency record would need a quorum, so the outcomes are kept only in this
 is not there is applied only if the node is certain that no earlier attempt was stored.
 """
 
+import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
-from time import monotonic
+from functools import partial
 from typing import Any
 
 from msgspec import Struct
 
+from kvstore.cluster.commands.command import Command, OnOutcome
+from kvstore.cluster.commands.retries.refusals import Reason, RetryRefused
 from kvstore.cluster.model.outbox import OutboxFull
 from kvstore.cluster.model.requests import NodeOverloaded, NoDiskSpace, ReplicasUnavailable
-from kvstore.server.http.parsing.parameters import QueryParams
-from kvstore.server.http.responses.problems import Problem
+from kvstore.cluster.runtime.tasks import await_callback, set_result_once
 
 RETENTION_S = 60.0
 IDS_MAX = 100_000
@@ -23,8 +25,6 @@ TRANSIT_S = 1.0
 """How long a retry may have travelled since the client computed its `retry_after_ms`."""
 TEMPORARY_REJECTIONS = (NodeOverloaded, NoDiskSpace, OutboxFull, ReplicasUnavailable)
 """The outcomes that are forgotten at once, so that a retry can succeed."""
-
-OnOutcome = Callable[[Any], None]
 
 
 class RememberedChange(Struct, gc=False):
@@ -42,29 +42,36 @@ class RememberedChange(Struct, gc=False):
 
 
 class ChangeIds:
-    """The changes that this node has recently started. `address` is its advertised HTTP address."""
+    """The changes that this node has recently started."""
 
-    def __init__(self, address: str) -> None:
-        self._address = address
+    def __init__(self) -> None:
+        self._now_s = asyncio.get_running_loop().time
         self._changes: OrderedDict[Hashable, RememberedChange] = OrderedDict()
-        self._complete_since_s = monotonic()
+        self._complete_since_s = self._now_s()
 
-    def find(self, name: Hashable, params: QueryParams, now_s: float) -> RememberedChange | None:
-        """Return the earlier attempt of a change, or None if the change may be applied. Raises Problem if unsure."""
-        found = self._changes.get(name)
-        if found is None and params.retry_after_ms is not None:
-            first_attempt_s = now_s - params.retry_after_ms / 1000 - TRANSIT_S
-            if params.retry_at != self._address or first_attempt_s <= self._complete_since_s:
-                detail = (
-                    "Outcome unknown: an earlier attempt of this change may have been stored, either by another node "
-                    "or before this node's oldest remembered change_id. This retry was not applied."
-                )
-                raise Problem("outcome-unknown", detail, outcome="unknown")
-        return found
+    async def run_once(self, command: Command, begin: Callable[[OnOutcome], None]) -> Any:
+        """Return the outcome of an earlier attempt, or else start the change. Raises RetryRefused if unsure."""
+        (key, operation), change_id = command.operations[0], command.change_id
+        assert change_id is not None
+        name = hash((key, type(operation.action))), change_id.text  # The hash bounds the memory for a long key.
+        if (earlier := self._changes.get(name)) is not None:
+            command.is_replay = True
+            return await await_callback(earlier.wait)
+        if change_id.retry_after_s is not None:
+            first_attempt_s = command.started_s - change_id.retry_after_s - TRANSIT_S
+            if not change_id.is_same_node or first_attempt_s <= self._complete_since_s:
+                raise RetryRefused(Reason.CHANGE_UNKNOWN)
+        outcome: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        finish = self.add(name, partial(set_result_once, outcome))
+        try:
+            begin(finish)
+        except Exception as error:
+            finish(error)
+        return await outcome
 
     def add(self, name: Hashable, on_outcome: OnOutcome) -> OnOutcome:
         """Remember that a change is running, and return the callback that must get its outcome."""
-        changes, now_s, waiters = self._changes, monotonic(), [on_outcome]
+        changes, now_s, waiters = self._changes, self._now_s(), [on_outcome]
         change = changes[name] = RememberedChange(now_s, waiters)
         while len(changes) > IDS_MAX or next(iter(changes.values())).started_s < now_s - RETENTION_S:
             self._complete_since_s = changes.popitem(last=False)[1].started_s

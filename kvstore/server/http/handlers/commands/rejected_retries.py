@@ -12,16 +12,13 @@ import re
 from collections.abc import Awaitable, Callable
 from urllib.parse import parse_qs
 
-from kvstore.cluster.model.requests import ReadOk
+from kvstore.cluster.commands.retries.refusals import NoRecord, RecordUnreadable, RetryRefused
 from kvstore.errors import KvstoreError
+from kvstore.server.http.handlers.commands.refusals import problem_of
+from kvstore.server.http.handlers.commands.submitter import explained
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import warn_of_earlier_attempt
 from kvstore.server.http.responses.response import Response
-
-LOOKUP_TIMEOUT_FRACTION = 0.25
-"""The fraction of a request's timeout that may be spent looking up its idempotency key before rejecting it, so that the
-rejection still arrives in time.
-"""
 
 _DELIVERY_OPTIONS = ("consistency", "r", "w")
 _BUSY = frozenset({"quorum-unavailable", "overloaded"})
@@ -36,14 +33,6 @@ Lookup = Callable[[RequestContext], Awaitable[Replay]]
 """Parses a request without the node's own limits, and reads its idempotency record. Raises NoRecord, RecordUnreadable,
 or a KvstoreError if the request is invalid.
 """
-
-
-class NoRecord(Exception):
-    """No request with this idempotency key has been recorded."""
-
-
-class RecordUnreadable(Exception):
-    """The idempotency record could not be read from a quorum."""
 
 
 def replaying(look_up: Lookup) -> Callable[[RequestContext, KvstoreError], Awaitable[Response]]:
@@ -74,7 +63,7 @@ def replaying(look_up: Lookup) -> Callable[[RequestContext, KvstoreError], Await
             raise rejection
         context.exclude_from_latency()
         try:
-            stored_response = await look_up(context)
+            stored_response = await explained(context, look_up(context))
         except NoRecord:
             raise rejection from None
         except RecordUnreadable:
@@ -83,24 +72,15 @@ def replaying(look_up: Lookup) -> Callable[[RequestContext, KvstoreError], Await
             raise warn_of_earlier_attempt(rejection, is_unknown=rejection.code not in _TEMPORARY) from None
         except KvstoreError as error:
             raise (warn_of_earlier_attempt(rejection) if context.idempotency.has_record else rejection) from error
-        response = await stored_response()
+        try:
+            response = await stored_response()
+        except RetryRefused as refusal:
+            raise problem_of(context, refusal) from None
         if lacks_replicas:
             raise warn_of_earlier_attempt(rejection)
         return response
 
     return replay
-
-
-async def read_record(context: RequestContext, register: bytes) -> ReadOk:
-    """Read an idempotency record from a quorum. Raises NoRecord or RecordUnreadable."""
-    if not context.service.budget.try_reserve(context, register):
-        raise RecordUnreadable
-    found = await context.service.read_strongly(register, context.params.timeout_s * LOOKUP_TIMEOUT_FRACTION)
-    if not isinstance(found, ReadOk):
-        raise RecordUnreadable
-    if found.record is None or found.record.value is None:
-        raise NoRecord
-    return found
 
 
 def _requested_copies(query: str, n: int) -> int:

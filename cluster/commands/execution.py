@@ -1,0 +1,170 @@
+"""The last stage of the pipeline, which sends a command to the replicas, the transaction service or the outbox."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from itertools import batched
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvstore.cluster.commands.command import Command, Kind, OnOutcome, Operations
+from kvstore.cluster.commands.retries.request_ids import RequestIds
+from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.history.enforcement import PolicyEnforcer
+from kvstore.cluster.history.policies import Policies
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.history import Author
+from kvstore.cluster.model.intents import TxnApplied
+from kvstore.cluster.model.operations import AtomicOperation, OperationFailed
+from kvstore.cluster.model.outbox import ChangeRequest
+from kvstore.cluster.model.requests import Conflict, Unknown, WriteOk, WriteRequest
+from kvstore.cluster.outbox.service import Outbox
+from kvstore.cluster.quotas.ledger import QuotaLedger
+from kvstore.cluster.runtime.tasks import await_callback
+from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest, TxnCompleted, TxnKeyReused
+from kvstore.cluster.transactions.service import TransactionService
+from kvstore.cluster.write_path.batch import OnOutcomes, RunningWrites
+from kvstore.storage.ballot import unix_ms_of
+
+GROUP_KEYS_MAX = 32
+"""The number of unconditional writes with history that share one transaction."""
+
+
+class Executor:
+    def __init__(
+        self,
+        services: NodeServices,
+        coordinator: Coordinator,
+        transactions: TransactionService,
+        policies: Policies,
+        quotas: QuotaLedger,
+        deliver: Callable[[TransactionRequest], Awaitable[TransactionOutcome]],
+        outbox_bytes_max: int,
+    ) -> None:
+        self._services = services
+        self.coordinator = coordinator
+        self._transactions = transactions
+        self._policies = policies
+        self.request_ids = RequestIds(services, coordinator, policies)
+        self.enforcer = PolicyEnforcer(services, policies, self._transact_once)
+        self.outbox = Outbox(services, coordinator, policies, self.enforcer, quotas, deliver, outbox_bytes_max)
+
+    def is_direct(self, command: Command) -> bool:
+        """Return True if begin() can start the command."""
+        if command.kind is not Kind.WRITE:
+            return command.is_weak_change
+        key, operation = command.operations[0]
+        return operation.fence is None and not (self._policies.prefixes and self._needs_transaction(key, operation))
+
+    def _needs_transaction(self, key: bytes, operation: AtomicOperation) -> bool:
+        """Return True for a put or delete that the key's policy records or forbids, or may have recorded before."""
+        if not key.startswith(self._policies.prefixes):
+            return False
+        policy = self._policies.table.policy_of(key)
+        is_restricted = bool(policy.keep_versions) or policy.is_too_large(operation.action.value)  # type: ignore[union-attr]
+        return is_restricted or self.request_ids.is_in_transition(key, operation.request_id)
+
+    def split(self, operations: Operations, indexes: Sequence[int]) -> tuple[Sequence[int], list[Sequence[int]]]:
+        """Split writes into those for begin_group(), and groups for run(). One that may fail by itself is alone."""
+        enforced = self._policies.prefixes and [each for each in indexes if self._needs_transaction(*operations[each])]
+        if not enforced:
+            return indexes, []
+
+        def can_share(key: bytes, operation: Any) -> bool:
+            policy = self._policies.table.policy_of(key)
+            may_fail = policy.is_too_large(operation.action.value) or operation.condition.kind
+            return bool(policy.keep_versions) and not may_fail
+
+        shared = [index for index in enforced if can_share(*operations[index])]
+        alone = ([index] for index in sorted({*enforced}.difference(shared)))
+        return sorted({*indexes}.difference(enforced)), [*batched(shared, GROUP_KEYS_MAX), *alone]
+
+    def begin(self, command: Command, timeout_s: float, on_outcome: OnOutcome) -> None:
+        key, operation = command.operations[0]
+        above = command.above and self.write_above(command.above)
+        if command.kind is Kind.WRITE:
+            self.coordinator.begin_write(_write_request(command, key, operation, timeout_s, above), on_outcome)
+        else:
+            change = ChangeRequest(key, operation.action, operation.ttl_ms, command.level, timeout_s, above)  # type: ignore[arg-type]
+            self.outbox.begin_change(change, on_outcome)
+
+    def begin_group(self, group: Command, on_outcomes: OnOutcomes) -> None:
+        above, timeout_s = group.above and self.write_above(group.above), group.timeout_s
+        requests = [_write_request(group, key, operation, timeout_s, above) for key, operation in group.operations]
+        self.coordinator.begin_writes(requests, timeout_s, on_outcomes)
+
+    async def run(self, command: Command) -> Any:
+        """Return the command's outcome. A group that has succeeded has a list of them."""
+        kind, (key, operation) = command.kind, command.operations[0]
+        if command.is_weak_change:
+            return await await_callback(partial(self.begin, command, command.left_s))
+        if kind is Kind.WRITE and not self._needs_transaction(key, operation):
+            above = command.above and self.write_above(command.above)
+            return await self.coordinator.write(_write_request(command, key, operation, command.left_s, above))
+        if command.level is not Level.STRONG:
+            return self.enforcer.weak_write_violation(key)
+        stored = command.idempotency_key, command.record_keys, command.rejection, command.sizes or {}
+        request = TransactionRequest(command.operations, command.needed, command.left_s, *stored)
+        outcome = await self.transact(request, command.author)
+        if kind is Kind.OPERATION or kind is Kind.TRANSACTION:
+            return outcome
+        match outcome:
+            case TxnCompleted(TxnApplied(results), replicas):
+                written = [WriteOk(result.version, len(replicas), replicas) for result in results]
+                return written if kind is Kind.GROUP else written[0]
+            case TxnCompleted(OperationFailed(_, Conflict() as conflict), replicas):
+                return replace(conflict, acks=len(replicas), replicas=replicas)
+            case TxnCompleted() | TxnKeyReused():  # A put or delete causes neither.
+                return Unknown(command.needed, 0, (), None)
+            case _:
+                return outcome
+
+    async def transact(self, request: TransactionRequest, author: Author | None) -> TransactionOutcome:
+        if (prefixes := self._policies.prefixes) and any(key.startswith(prefixes) for key, _ in request.operations):
+            return await self.enforcer.transact(request, author)
+        return await self._transact_unheld(request)
+
+    async def _transact_once(self, request: TransactionRequest) -> TransactionOutcome:
+        return await self.request_ids.transact(request, self._transact_unheld)
+
+    async def _transact_unheld(self, request: TransactionRequest) -> TransactionOutcome:
+        """Run a transaction, once no snapshot listing holds any of its keys."""
+        if (wait := self._services.hooks.wait) is None:
+            return await self._transact_now(request)
+        with self.coordinator.tracking_delayed(request.operations):
+            timeout_s = await wait([key for key, _ in request.operations], request.timeout_s)
+            return await self._transact_now(replace(request, timeout_s=timeout_s))
+
+    async def _transact_now(self, request: TransactionRequest) -> TransactionOutcome:
+        self.coordinator.running.add(running := RunningWrites(request.operations, 1))
+        try:
+            return await self._transactions.execute(request)
+        finally:
+            self.coordinator.untrack(running)
+
+    def write_above(self, version: int) -> int:
+        """Make this node's later ballots exceed `version` and return it. If it is far ahead, return 0 instead."""
+        ballots = self._services.context.ballots
+        if unix_ms_of(version) > ballots.now_ms() + 1000 * self._services.clock_offset_max_s:
+            return 0
+        ballots.absorb(version)
+        return version
+
+
+def _write_request(command: Command, key: bytes, operation: Any, timeout_s: float, above: int) -> WriteRequest:
+    action = operation.action
+    return WriteRequest(
+        key,
+        action.value,
+        action.content_type,
+        command.level,
+        command.needed,
+        timeout_s,
+        operation.condition,
+        operation.ttl_ms,
+        operation.fence,
+        operation.queue_ticket,
+        operation.request_id,
+        above=above,
+    )
