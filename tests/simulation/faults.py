@@ -21,8 +21,15 @@ from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressReque
 from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.held_changes import HeldChanges
 from kvstore.client.mirrors.subscription import Subscription
+from kvstore.cluster.commands import batches, prefix_deletes
 from kvstore.cluster.commands.command import Kind
 from kvstore.cluster.commands.execution import Executor
+from kvstore.cluster.commands.pipeline import Pipeline
+from kvstore.cluster.commands.retries import recorded_responses
+from kvstore.cluster.commands.retries.change_ids import ChangeIds
+from kvstore.cluster.commands.retries.replays import Replays
+from kvstore.cluster.commands.retries.service import Retries
+from kvstore.cluster.commands.sessions import Sessions
 from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.fencing.granted_fences import GrantedFences
 from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites
@@ -87,6 +94,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.log_finding import LogFinding
 from tests.simulation import (
     bounded_patches,
+    command_patches,
     coordinator_failures,
     group_patches,
     group_scenarios,
@@ -221,6 +229,9 @@ HISTORY = replace(coordinator_failures.QUIET, history_clients=4, duration_s=3.0,
 
 
 _BOUNDED = SimulationOptions(clients=0, bounded_clients=3, duration_s=8.0, think_s=0.3, timeout_s=1.0, down_s=0.7)
+_COMMANDS = replace(
+    PARTITIONED, clients=0, duration_s=4.0, think_s=0.1, tail=0.05, kills_rate=0.3, down_s=0.5, skew_s=0.5
+)
 
 MUTANTS = (
     Mutant(
@@ -1415,6 +1426,76 @@ MUTANTS = (
         "A node that resumes serves the values that it had before the pause.",
         bounded_patches.stop_clock_during_pauses,
         replace(_BOUNDED, pauses_rate=0.8),
+    ),
+    Mutant(
+        "command-replay-key-ignored",
+        "Every attempt with an idempotency key uses the same record.",
+        "A retry is applied again.",
+        lambda: [patch.object(Retries, "prepare", AsyncMock())],
+        replace(_COMMANDS, command_clients=("replays",) * 3),
+    ),
+    Mutant(
+        "command-replay-not-replicated",
+        "A retry with a higher `w` copies its keys to that many replicas.",
+        "It is acknowledged with too few copies.",
+        lambda: [patch.object(Replays, "_replicate", AsyncMock(return_value=()))],
+        replace(_COMMANDS, command_clients=("replays",) * 3),
+    ),
+    Mutant(
+        "command-batch-claim-overwritten",
+        "A batch runs only if it has created its idempotency record.",
+        "A retry runs the batch again.",
+        lambda: [patch.object(recorded_responses, "IF_ABSENT", ALWAYS)],
+        replace(_COMMANDS, command_clients=("replays",) * 3),
+    ),
+    Mutant(
+        "command-change-id-forgotten",
+        "A node remembers the ids of its weak changes.",
+        "A retried increment counts twice.",
+        lambda: [patch.object(ChangeIds, "add", lambda self, name, on_outcome: on_outcome)],
+        replace(_COMMANDS, command_clients=("replays",) * 3),
+    ),
+    Mutant(
+        "command-session-version-ignored",
+        "A write gets a version above the one that its session has seen.",
+        "A write at a node with a slower clock is lost.",
+        lambda: [patch.object(Executor, "_write_above", lambda *_: 0)],
+        replace(_COMMANDS, command_clients=("sessions",) * 3),
+    ),
+    Mutant(
+        "command-session-change-not-awaited",
+        "A write waits for the delivery of its session's weak changes.",
+        "An increment is applied after a later put.",
+        lambda: [patch.object(Sessions, "_follow", AsyncMock())],
+        replace(_COMMANDS, command_clients=("sessions",) * 3),
+    ),
+    Mutant(
+        "command-batch-order-reversed",
+        "The operations of a batch on one key run in the order of the request.",
+        "An earlier operation overwrites a later one.",
+        lambda: [patch.object(batches, "deque", command_patches.LastInFirstOut)],
+        replace(_COMMANDS, command_clients=("batches",) * 3),
+    ),
+    Mutant(
+        "command-prefix-delete-ignores-failures",
+        "A prefix delete stops at a page in which a delete has failed.",
+        "It reports completion although a key remains.",
+        lambda: [patch.object(prefix_deletes._Failures, "add", lambda *_: None)],
+        replace(_COMMANDS, command_clients=("prefix_deletes",) * 3),
+    ),
+    Mutant(
+        "command-writes-need-not-checked",
+        "The pipeline refuses a write that is below `writes_need`.",
+        "A weak write is acknowledged after the policy change.",
+        lambda: [patch.object(Pipeline, "_is_too_weak", lambda *_: False)],
+        replace(_COMMANDS, command_clients=("writes_need",) * 3),
+    ),
+    Mutant(
+        "command-writes-need-not-awaited",
+        "A member confirms a policy only once its earlier writes have ended.",
+        "A weak write that was in progress is acknowledged after the policy change.",
+        lambda: [patch.object(Policies, "_note_outdated_writes", lambda *_: None)],
+        replace(_COMMANDS, command_clients=("writes_need",) * 3),
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

@@ -8,6 +8,8 @@ module changes what every seed means.
 from dataclasses import dataclass, fields, replace
 from random import Random
 
+COMMAND_WORKLOADS = ("replays", "sessions", "batches", "prefix_deletes", "writes_need")
+
 
 @dataclass(frozen=True)
 class SimulationOptions:
@@ -71,6 +73,8 @@ class SimulationOptions:
     """Clients that read and write with random levels, `r` and `w` (see quorum_clients.py)."""
     bounded_clients: int = 0
     """Clients that read with a bound on staleness (see bounded_clients.py)."""
+    command_clients: tuple[str, ...] = ()
+    """For each client of command_clients.py, one of COMMAND_WORKLOADS."""
     mirror_clients: int = 0
     """Clients that keep a mirror of the keys (see mirror_clients.py)."""
     atomic_mirrors: float = 0.0
@@ -212,6 +216,8 @@ def draw_options(seed: int) -> SimulationOptions:
         moved = max(options.move_bytes_per_s, 20_000)
         options = replace(options, marker_retention_s=0.5 if seed % 8 else 0.0)
         return replace(options, outbox_clients=3, move_bytes_per_s=moved, sweep_every_s=min(options.sweep_every_s, 10))
+    if seed % 40 in (25, 27, 31, 35):
+        return with_command_clients(with_quorum_clients(options))
     if seed % 4 != 2:
         return with_quorum_clients(options)
     random = Random(f"history of {seed}")
@@ -277,11 +283,18 @@ def draw_group_options(seed: int) -> SimulationOptions:
     )
 
 
+def draw_command_options(seed: int) -> SimulationOptions:
+    """Return a seed's faults in half the time, with command clients as most of the load."""
+    options = _in_half_the_time(_draw_single_key_options(seed))
+    return with_command_clients(replace(options, clients=1, lock_clients=0, vote_clients=0, think_s=0.2))
+
+
 MODES = {
     "mirrors": (draw_mirror_options, "add clients that keep a mirror"),
     "quorums": (draw_quorum_options, "add clients with random levels, r and w"),
     "groups": (draw_group_options, "run groups of transactions beside crashes"),
     "bounded": (draw_bounded_options, "run reads with a bound on staleness"),
+    "commands": (draw_command_options, "run replays, sessions, batches, prefix deletes and writes_need"),
 }
 """For each flag of the command line, the function that draws a seed's options, and the flag's help."""
 
@@ -292,6 +305,15 @@ def with_quorum_clients(options: SimulationOptions) -> SimulationOptions:
         clients=options.clients // 2,
         quorum_clients=3,
         move_bytes_per_s=max(options.move_bytes_per_s, 2_000),  # Each transaction record is one more row to move.
+        sweep_every_s=min(options.sweep_every_s, 10.0),
+    )
+
+
+def with_command_clients(options: SimulationOptions) -> SimulationOptions:
+    return replace(
+        options,
+        command_clients=COMMAND_WORKLOADS,
+        move_bytes_per_s=max(options.move_bytes_per_s, 20_000),  # Each step adds rows to move.
         sweep_every_s=min(options.sweep_every_s, 10.0),
     )
 

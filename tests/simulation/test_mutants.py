@@ -7,7 +7,7 @@ import pytest
 from tests.simulation.faults import BY_NAME, catch
 from tests.support.tiers import quick_first
 
-QUICK_PREFIXES = ("bounded-", "forgetting-", "group-", "history-", "mirror-", "outbox-", "quorum-", "sick-")
+QUICK_PREFIXES = ("bounded-", "command-", "forgetting-", "group-", "history-", "mirror-", "outbox-", "quorum-", "sick-")
 QUICK = (
     "ack-before-commit",
     "cached-ballot-shared",

@@ -9,6 +9,7 @@ import pytest
 from tests.simulation.options import (
     SimulationOptions,
     draw_bounded_options,
+    draw_command_options,
     draw_mirror_options,
     draw_options,
     draw_quorum_options,
@@ -43,6 +44,11 @@ def test_seed_with_bounded_reads_has_no_violation(seed: int) -> None:
     run_seed(seed, draw_bounded_options(seed))
 
 
+@pytest.mark.parametrize("seed", quick_first(1, range(SEEDS // 2)))
+def test_seed_with_command_clients_has_no_violation(seed: int) -> None:
+    run_seed(seed, draw_command_options(seed))
+
+
 def _as_param(regression: dict[str, Any]) -> Any:
     marks = [pytest.mark.xfail(strict=True, reason=regression["known"])] if "known" in regression else []
     return pytest.param(regression, id=f"seed {regression['seed']}", marks=marks)
@@ -56,7 +62,8 @@ def test_regression_seed_has_no_violation(regression: dict[str, Any]) -> None:
 
 def test_seeds_of_the_suite_cover_every_option() -> None:
     """Each seed turns most options off, but every option must be on in at least one seed."""
-    drawn = [draw(seed) for seed in range(SEEDS) for draw in (draw_options, draw_mirror_options, draw_bounded_options)]
+    draws = draw_options, draw_mirror_options, draw_bounded_options, draw_command_options
+    drawn = [draw(seed) for seed in range(SEEDS) for draw in draws]
     default = SimulationOptions()
     for name in SimulationOptions.__dataclass_fields__:
         if name not in ("value_bytes", "catches_up", "replicas", "sites", "liveness_shape", "distance_s"):

@@ -26,7 +26,7 @@ from msgspec import structs
 from kvstore.cluster.membership.distances import FAR_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology, initial_topology
-from kvstore.cluster.model.intents import TXN_RECORD_TYPE, TxnApplied, intent_of, txn_record_of
+from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, TXN_RECORD_TYPE, TxnApplied, intent_of, txn_record_of
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, PeerRequest, UnderEpoch
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageBatch
@@ -37,6 +37,7 @@ from tests.simulation import partitions
 from tests.simulation.bounded_clients import BoundedClient
 from tests.simulation.checks import LockChecker, VoteChecker
 from tests.simulation.clients import SimulatedClient
+from tests.simulation.command_clients import CommandClient, Expectation
 from tests.simulation.epoch_history import EpochHistory
 from tests.simulation.fault_injector import FaultInjector
 from tests.simulation.group_clients import GroupClient
@@ -89,6 +90,7 @@ class SimulatedWorld:
     changes: list[Change] = field(default_factory=list)
     mirrors: list[MirrorClient] = field(default_factory=list)
     quorum_calls: list[QuorumCall] = field(default_factory=list)
+    expectations: list[Expectation] = field(default_factory=list)
     is_rolled_back: bool = False
     """Whether a node runs on an older copy of its data directory, and has not yet recovered."""
     script: Script | None = None
@@ -297,6 +299,7 @@ class SimulatedWorld:
                 BoundedClient(self, f"b{number}", self._random.getrandbits(64))
                 for number in range(options.bounded_clients)
             ),
+            *(CommandClient(self, name, self._random.getrandbits(64)) for name in options.command_clients),
         ]
         await self._run_all([*(client.run() for client in clients), *self.injector.fault_loops(), self._heal_later()])
         healed_s = self.loop.time()
@@ -424,7 +427,7 @@ class SimulatedWorld:
                 len(counted) < len(node_ids) or any(record != counted[node_ids[0]] for record in counted.values())
             ):
                 return f"the replicas of {key!r} differ: {stored}, GC watermark {watermark}"
-            if any(
+            if key.startswith(TXN_RECORD_PREFIX) and any(
                 record.content_type == TXN_RECORD_TYPE and txn_record_of(record).has_open_intents
                 for record in counted.values()
             ):
@@ -461,6 +464,8 @@ class SimulatedWorld:
                 raise Violation(f"Cannot read the accounts after the cluster has converged: {result}")
         if self.options.group_clients:
             await GroupClient(self, "last", 0).read_all_pairs(FINAL_READ_TIMEOUT_S)
+        if self.expectations:
+            await CommandClient(self, "last", 0).check_final_values(FINAL_READ_TIMEOUT_S)
         if self.changes:
             await OutboxClient(self, "last", 0).read_everything(FINAL_READ_TIMEOUT_S)
         if self.options.history_clients:

@@ -1,0 +1,7 @@
+"""Deliberate bugs in the code for commands."""
+
+from collections import deque
+
+
+class LastInFirstOut(deque):
+    popleft = deque.pop
