@@ -5,3 +5,7 @@ from collections import deque
 
 class LastInFirstOut(deque):
     popleft = deque.pop
+
+
+async def replay_without_copies(self, pending, replayed):
+    return replayed

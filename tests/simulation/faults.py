@@ -27,7 +27,6 @@ from kvstore.cluster.commands.execution import Executor
 from kvstore.cluster.commands.pipeline import Pipeline
 from kvstore.cluster.commands.retries import recorded_responses
 from kvstore.cluster.commands.retries.change_ids import ChangeIds
-from kvstore.cluster.commands.retries.replays import Replays
 from kvstore.cluster.commands.retries.service import Retries
 from kvstore.cluster.commands.sessions import Sessions
 from kvstore.cluster.coordination.driver import ProtocolDriver
@@ -230,7 +229,15 @@ HISTORY = replace(coordinator_failures.QUIET, history_clients=4, duration_s=3.0,
 
 _BOUNDED = SimulationOptions(clients=0, bounded_clients=3, duration_s=8.0, think_s=0.3, timeout_s=1.0, down_s=0.7)
 _COMMANDS = replace(
-    PARTITIONED, clients=0, duration_s=4.0, think_s=0.1, tail=0.05, kills_rate=0.3, down_s=0.5, skew_s=0.5
+    PARTITIONED,
+    clients=0,
+    duration_s=4.0,
+    think_s=0.1,
+    tail=0.05,
+    kills_rate=0.3,
+    down_s=0.5,
+    skew_s=0.5,
+    sweep_every_s=2.0,
 )
 
 MUTANTS = (
@@ -1438,7 +1445,7 @@ MUTANTS = (
         "command-replay-not-replicated",
         "A retry with a higher `w` copies its keys to that many replicas.",
         "It is acknowledged with too few copies.",
-        lambda: [patch.object(Replays, "_replicate", AsyncMock(return_value=()))],
+        lambda: [patch.object(TransactionService, "_replicate_replayed", command_patches.replay_without_copies)],
         replace(_COMMANDS, command_clients=("replays",) * 3),
     ),
     Mutant(
