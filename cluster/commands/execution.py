@@ -87,7 +87,12 @@ class Executor:
             self.coordinator.begin_write(_write_request(command, key, operation, timeout_s, above), on_outcome)
         else:
             change = ChangeRequest(key, operation.action, operation.ttl_ms, command.level, timeout_s, above)  # type: ignore[arg-type]
-            self.outbox.begin_change(change, on_outcome)
+            self.coordinator.delayed.add(running := RunningWrites(command.operations, 1))  # A policy change waits.
+            self.outbox.begin_change(change, partial(self._end_change, running, on_outcome))
+
+    def _end_change(self, running: RunningWrites, on_outcome: OnOutcome, outcome: Any) -> None:
+        self.coordinator.delayed.discard(running)
+        on_outcome(outcome)
 
     def begin_group(self, group: Command, on_outcomes: OnOutcomes) -> None:
         above, timeout_s = group.above and self.write_above(group.above), group.timeout_s

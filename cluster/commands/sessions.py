@@ -5,16 +5,25 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Literal
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from kvstore.cluster.commands.command import Command, Kind, OnOutcome, Refused
 from kvstore.cluster.commands.node_access import NodeAccess
+from kvstore.cluster.coordination.reading.at_least import read_at_least
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.operations import InvalidValue, OperationResult
-from kvstore.cluster.model.requests import Conflict, ReadOk, ReadRequest, ReplicasUnavailable, Unknown, WriteOk
+from kvstore.cluster.model.requests import (
+    Conflict,
+    ReadOk,
+    ReadRequest,
+    ReplicasUnavailable,
+    Unknown,
+    VersionMissing,
+    WriteOk,
+)
 from kvstore.cluster.model.sessions import SessionVersions
-from kvstore.cluster.outbox.progress import DELIVERY_SHARE
+from kvstore.cluster.outbox.progress import DELIVERY_SHARE, POLL_S
 from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.cluster.transactions.outcomes import TxnCompleted
@@ -46,8 +55,40 @@ class Sessions:
         is_delete = command.kind is Kind.WRITE and operation.action.value is None  # type: ignore[union-attr]
         uses_outbox = command.level is not Level.STRONG and (is_delete or command.is_weak_change)
         await self._follow(command, [key for key, _ in command.operations], uses_outbox)
+        if command.kind is not Kind.WRITE and (
+            keys := {key for key, _ in command.operations if session.version_of(key)}
+        ):
+            deadline_s = command.deadline_s - (1 - DELIVERY_SHARE) * command.left_s
+            follow = partial(self._follow_weak_write, session, command.level, deadline_s)
+            await for_each_concurrently(sorted(keys), follow, min(len(keys), READS_AT_ONCE))
         seen = session.version_before_change(key) if command.is_weak_change else session.version_of(key)
         command.above = max(command.above, seen)
+
+    async def _follow_weak_write(self, session: SessionVersions, level: Level, deadline_s: float, key: bytes) -> None:
+        """Wait until an operation on the key's value would find the session's weak put or delete. Raises Refused.
+
+        Otherwise its result would supersede that write. A strong operation needs it on a majority, and a weak change
+        on the nearest replica, from which its delivery merges it. A version that no replica has any more is ignored.
+        """
+        node, now_s = self._node, asyncio.get_running_loop().time
+        read = ReadRequest(key, Level.WEAK, 1, 0, at_least=session.version_of(key), ignores_intent=True)
+        while node.refusal is None:
+            read = replace(read, timeout_s=max(deadline_s - now_s(), POLL_S))
+            found = await read_at_least(node.services, node.coordinator.reader, read)
+            if isinstance(found, VersionMissing):
+                return
+            if not isinstance(found, ReadOk):
+                raise Refused(found if isinstance(found, ReplicasUnavailable) else _unreached(node.majority))
+            if found.record is None or not found.record.weak or read.level is Level.STRONG:
+                return
+            if level is Level.STRONG:
+                read = ReadRequest(key, level, node.majority, 0, at_least=read.at_least)
+            elif found.acks == 1:
+                return
+            elif now_s() + POLL_S >= deadline_s:
+                raise Refused(_unreached(1))
+            else:
+                await asyncio.sleep(POLL_S)
 
     async def follow_batch(self, batch: Command, uses: Sequence[Use]) -> None:
         """Make room for a batch's keys, or else make it strong, and wait for the session's weak changes."""
@@ -151,6 +192,10 @@ class Sessions:
                 return
             session.record(key, outcome.version)
         on_outcome(outcome)
+
+
+def _unreached(needed: int) -> ReplicasUnavailable:
+    return ReplicasUnavailable(needed, 0, (), "the request must follow a write of its session that has not arrived yet")
 
 
 def record_read(session: SessionVersions, key: bytes, found: ReadOk) -> None:

@@ -119,7 +119,9 @@ class Policies:
         self.is_current = False
         """True once the table has been read since the node started."""
         self.cleanup = CleanupRequests()
-        self._saved = services.engine.metadata.get(SAVED_POLICIES)
+        change = services.topology().change
+        is_joining = change is not None and services.node_id in change.joining  # Its copy may be from an aborted join.
+        self._saved = None if is_joining else services.engine.metadata.get(SAVED_POLICIES)
         self.table = PolicyTable.decode(self._saved)
         self.consistency = ConsistencyPolicies(self.table)
         self.prefixes: tuple[bytes, ...] = ()

@@ -101,10 +101,8 @@ class CommandClient(SimulatedClient):
     def _draw_action(self):
         return self.random.choice((DELETE, INCREMENT, *[SetAction(b"%d0" % self.random.randrange(1, 1 << 20))] * 2))
 
-    def _draw_actions(self, count, level):
-        """Return actions for one key. No weak increment follows a put or delete, which its delivery may miss."""
-        actions = [self._draw_action() for _ in range(count)]
-        return actions if level is Level.STRONG else sorted(actions, key=lambda action: action is not INCREMENT)
+    def _draw_actions(self, count):
+        return [self._draw_action() for _ in range(count)]
 
     async def _send(self, host, work, steps=0):
         """Run `work` on a node. Return its result, the refusal that it raises, or the failure of the connection."""
@@ -223,7 +221,7 @@ class CommandClient(SimulatedClient):
             if not (isinstance(found, ReadOk) and found.record and found.record.value):
                 return
             record_read(session, key, found)
-        for action in self._draw_actions(self.random.randint(1, 3), Level.WEAK):
+        for action in self._draw_actions(self.random.randint(1, 3)):
             actions.append(action)
             command = self._command([key], action, Level.WEAK, session=session)
             if not isinstance(await self._submit(self.node(), command), ACKNOWLEDGED):
@@ -233,7 +231,7 @@ class CommandClient(SimulatedClient):
 
     async def batches(self, prefix):
         level = self.random.choice((Level.STRONG, Level.STRONG, Level.WEAK))
-        by_key = {prefix + name: self._draw_actions(3, level) for name in (b"a", b"b")}
+        by_key = {prefix + name: self._draw_actions(3) for name in (b"a", b"b")}
         operations = [(key, AtomicOperation(actions[turn])) for turn in range(3) for key, actions in by_key.items()]
         # Outside a session, a weak put may overtake a weak increment.
         session = SessionVersions() if level is Level.WEAK or self.random.random() < 0.3 else None
@@ -290,8 +288,7 @@ class CommandClient(SimulatedClient):
                 (outcome,) = await commands.run_batch(node, [(prefix, AtomicOperation(action))], *options)
             else:
                 outcome = await commands.submit(node, self._command([prefix], action, level))
-            # A policy change does not wait for a weak increment that is in progress.
-            is_late = (began_s if isinstance(outcome, OperationResult) else self.loop.time()) > in_force_s
+            is_late = self.loop.time() > in_force_s
             if isinstance(outcome, ACKNOWLEDGED) and is_late and not self._has_lost_data():
                 return Violation(
                     f"Write too weak: n{node.node_id} has acknowledged the {level} {action} of {prefix} that began at "

@@ -1466,7 +1466,7 @@ MUTANTS = (
         "command-session-version-ignored",
         "A write gets a version above the one that its session has seen.",
         "A write at a node with a slower clock is lost.",
-        lambda: [patch.object(Executor, "_write_above", lambda *_: 0)],
+        lambda: [patch.object(Executor, "write_above", lambda *_: 0)],
         replace(_COMMANDS, command_clients=("sessions",) * 3),
     ),
     Mutant(
@@ -1474,6 +1474,13 @@ MUTANTS = (
         "A write waits for the delivery of its session's weak changes.",
         "An increment is applied after a later put.",
         lambda: [patch.object(Sessions, "_follow", AsyncMock())],
+        replace(_COMMANDS, command_clients=("sessions",) * 3),
+    ),
+    Mutant(
+        "command-session-put-not-awaited",
+        "An increment waits until it would find the weak put or delete of its session.",
+        "An increment of the older value supersedes the put.",
+        lambda: [patch.object(Sessions, "_follow_weak_write", AsyncMock())],
         replace(_COMMANDS, command_clients=("sessions",) * 3),
     ),
     Mutant(

@@ -68,3 +68,8 @@ def test_seeds_of_the_suite_cover_every_option() -> None:
     for name in SimulationOptions.__dataclass_fields__:
         if name not in ("value_bytes", "catches_up", "replicas", "sites", "liveness_shape", "distance_s"):
             assert any(getattr(options, name) != getattr(default, name) for options in drawn), name
+
+
+@pytest.mark.extended
+def test_node_that_joins_again_does_not_follow_its_earlier_policies() -> None:
+    run_seed(14, draw_command_options(14))

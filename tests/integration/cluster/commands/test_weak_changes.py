@@ -1,4 +1,4 @@
-"""Tests two rules that weak increments do not meet. The simulator's command clients leave these cases out."""
+"""Tests the order of increments against the weak writes of their session, and against policy changes."""
 
 import asyncio
 
@@ -8,33 +8,35 @@ from kvstore.cluster.commands.command import Command, Kind
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, AtomicOperation, OperationResult, SetAction
 from kvstore.cluster.model.policies import Policy
+from kvstore.cluster.model.requests import ReplicasUnavailable
 from kvstore.cluster.model.sessions import SessionVersions
 from kvstore.cluster.protocol.messages.replication import ReadRecord
-from kvstore.cluster.runtime.tasks import poll_until
 from tests.support import commands
 from tests.support.in_process_cluster import Delivery, form_cluster, until
 
 
-def increment(key, session=None):
-    return Command(Kind.OPERATION, [(key, AtomicOperation(AddAction()))], Level.WEAK, 1, 5.0, session=session)
+def increment(key, session=None, level=Level.WEAK):
+    needed = 2 if level is Level.STRONG else 1
+    return Command(Kind.OPERATION, [(key, AtomicOperation(AddAction()))], level, needed, 5.0, session=session)
 
 
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="A delivery ignores the session's version of the key.")
-async def test_weak_increment_comes_after_the_weak_put_of_its_session():
+@pytest.mark.parametrize("level", [Level.WEAK, Level.STRONG])
+async def test_increment_comes_after_the_weak_put_of_its_session(level):
     cluster, session = await form_cluster(), SessionVersions()
     cluster.network.cut_off(0)
     put = Command(Kind.WRITE, [(b"key", AtomicOperation(SetAction(b"10")))], Level.WEAK, 1, 5.0, session=session)
     await commands.submit(cluster.nodes[0], put)
-    outcome = await commands.submit(cluster.nodes[1], increment(b"key", session))
-    await poll_until(lambda: not cluster.nodes[1].outbox.store.requests, 5.0)
+
+    assert isinstance(await commands.submit(cluster.nodes[1], increment(b"key", session, level)), ReplicasUnavailable)
+    assert isinstance(await commands.submit(cluster.nodes[0], increment(b"key", session)), OperationResult)
+
     cluster.network.rejoin(0)
     await until(lambda: not any(node.outbox.store.requests or len(node.hints) for node in cluster.nodes))
+    await commands.submit(cluster.nodes[1], increment(b"key", session, level))
+    await until(lambda: not cluster.nodes[1].outbox.store.requests)
+    assert (await cluster.get(0, b"key", needed=3)).record.value == b"12"
 
-    found = await cluster.get(0, b"key", needed=3)
-    assert found.record.value == (b"11" if isinstance(outcome, OperationResult) else b"10")
 
-
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="A member does not wait for its running weak changes.")
 async def test_running_weak_increment_is_not_acknowledged_after_writes_need():
     cluster = await form_cluster(5)
     node, key, is_reading = cluster.nodes[0], cluster.key_without_replica_on(0), asyncio.Event()
