@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import batched
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -15,14 +15,13 @@ from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
-from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.operations import AtomicOperation, OperationFailed
 from kvstore.cluster.model.outbox import ChangeRequest
-from kvstore.cluster.model.requests import Conflict, Unknown, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import Conflict, WriteOk, WriteRequest
 from kvstore.cluster.outbox.service import Outbox
 from kvstore.cluster.quotas.ledger import QuotaLedger
 from kvstore.cluster.runtime.tasks import await_callback
-from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest, TxnCompleted, TxnKeyReused
+from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest, TxnCompleted
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.write_path.batch import OnOutcomes, RunningWrites
 from kvstore.storage.ballot import unix_ms_of
@@ -100,7 +99,7 @@ class Executor:
         self.coordinator.begin_writes(requests, timeout_s, on_outcomes)
 
     async def run(self, command: Command) -> Any:
-        """Return the command's outcome. A group that has succeeded has a list of them."""
+        """Return the command's outcome, which is that of a transaction if the command has to run as one."""
         kind, (key, operation) = command.kind, command.operations[0]
         if command.is_weak_change:
             return await await_callback(partial(self.begin, command, command.left_s))
@@ -111,19 +110,7 @@ class Executor:
             return self.enforcer.weak_write_violation(key)
         stored = command.idempotency_key, command.record_keys, command.rejection, command.sizes or {}
         request = TransactionRequest(command.operations, command.needed, command.left_s, *stored)
-        outcome = await self.transact(request, command.author)
-        if kind is Kind.OPERATION or kind is Kind.TRANSACTION:
-            return outcome
-        match outcome:
-            case TxnCompleted(TxnApplied(results), replicas):
-                written = [WriteOk(result.version, len(replicas), replicas) for result in results]
-                return written if kind is Kind.GROUP else written[0]
-            case TxnCompleted(OperationFailed(_, Conflict() as conflict), replicas):
-                return replace(conflict, acks=len(replicas), replicas=replicas)
-            case TxnCompleted() | TxnKeyReused():  # A put or delete causes neither.
-                return Unknown(command.needed, 0, (), None)
-            case _:
-                return outcome
+        return await self.transact(request, command.author)
 
     async def transact(self, request: TransactionRequest, author: Author | None) -> TransactionOutcome:
         if (prefixes := self._policies.prefixes) and any(key.startswith(prefixes) for key, _ in request.operations):
@@ -155,6 +142,15 @@ class Executor:
             return 0
         ballots.absorb(version)
         return version
+
+
+def as_write_outcome(command: Command, completed: TxnCompleted) -> Any:
+    """Convert the result of a put or delete that ran as a transaction. A group that has succeeded gets a list."""
+    replicas = completed.replicas
+    if isinstance(completed.result, OperationFailed):
+        return replace(cast(Conflict, completed.result.reason), acks=len(replicas), replicas=replicas)
+    written = [WriteOk(result.version, len(replicas), replicas) for result in completed.result.results]
+    return written if command.kind is Kind.GROUP else written[0]
 
 
 def _write_request(command: Command, key: bytes, operation: Any, timeout_s: float, above: int) -> WriteRequest:

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore.cluster.commands.command import Command, Kind, OnOutcome, Operations, Refused
-from kvstore.cluster.commands.execution import Executor
+from kvstore.cluster.commands.execution import Executor, as_write_outcome
 from kvstore.cluster.commands.node_access import NodeAccess
 from kvstore.cluster.commands.retries.service import Retries
 from kvstore.cluster.commands.sessions import Sessions
@@ -23,7 +23,7 @@ from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable
 from kvstore.cluster.outbox.deletes import OrderedDeletes
 from kvstore.cluster.quotas.guard import QuotaGuard
 from kvstore.cluster.quotas.ledger import Charge
-from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest, TxnKeyReused
+from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.cluster.write_path.batch import OnOutcomes
 
 
@@ -66,7 +66,9 @@ class Pipeline:
         await self.retries.prepare(command)
         await command.submitter.admit(command)
         await self._resolve_condition(command)
-        return await self.retries.run_once(command, self._write, self._begin_write)
+        outcome = await self.retries.run_once(command, self._write, self._begin_write)
+        is_converted = type(outcome) is TxnCompleted and (command.kind is Kind.WRITE or command.kind is Kind.GROUP)
+        return as_write_outcome(command, outcome) if is_converted else outcome
 
     async def _write(self, command: Command) -> Any:
         """Run the stages that the replay of a retry skips."""

@@ -7,7 +7,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
-from kvstore.cluster.coordination.reading.replicating_read import replicate
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueues
 from kvstore.cluster.coordination.writing.primary import KEY_FROM_THE_FUTURE
@@ -95,22 +94,7 @@ class TransactionService:
         else:
             pending = self._with_record(request, deadline_s)
         outcome = await self._batcher.submit(pending) if may_share else None
-        outcome = outcome or await self._run_with_retries(pending)
-        if isinstance(outcome, TxnCompleted) and outcome.is_replay and isinstance(outcome.result, TxnApplied):
-            return await self._replicate_replayed(pending, outcome)
-        return outcome
-
-    async def _replicate_replayed(self, pending: PendingTransaction, replayed: TxnCompleted) -> TxnCompleted | Unknown:
-        """Copy the written keys to as many replicas as a retry needs. Its stored outcome proves only a majority."""
-        needed, majority = pending.request.needed, self._services.topology().majority
-        keys = sorted({key for key, operation in pending.request.operations if operation.writes})
-        if needed <= majority or not keys:
-            return replayed
-        copies = await asyncio.gather(*(replicate(self._services, key, needed, pending.deadline_s) for key in keys))
-        confirmed = [copy.replicas for copy in copies if isinstance(copy, ReadBackResult)]
-        if len(confirmed) < len(keys):
-            return Unknown(needed, majority, (), None)
-        return replace(replayed, replicas=confirmed[0])
+        return outcome or await self._run_with_retries(pending)
 
     async def _check_request(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
         """Return the reason to reject a transaction before any key is locked, or None if the transaction may run."""

@@ -7,5 +7,5 @@ class LastInFirstOut(deque):
     popleft = deque.pop
 
 
-async def replay_without_copies(self, pending, replayed):
-    return replayed
+async def replay_without_copies(self, command, weak_versions):
+    return tuple(member.name for member in self._node.services.topology().members)

@@ -27,6 +27,7 @@ from kvstore.cluster.commands.execution import Executor
 from kvstore.cluster.commands.pipeline import Pipeline
 from kvstore.cluster.commands.retries import recorded_responses
 from kvstore.cluster.commands.retries.change_ids import ChangeIds
+from kvstore.cluster.commands.retries.replays import Replays
 from kvstore.cluster.commands.retries.service import Retries
 from kvstore.cluster.commands.sessions import Sessions
 from kvstore.cluster.coordination.driver import ProtocolDriver
@@ -1445,7 +1446,7 @@ MUTANTS = (
         "command-replay-not-replicated",
         "A retry with a higher `w` copies its keys to that many replicas.",
         "It is acknowledged with too few copies.",
-        lambda: [patch.object(TransactionService, "_replicate_replayed", command_patches.replay_without_copies)],
+        lambda: [patch.object(Replays, "_replicate", command_patches.replay_without_copies)],
         replace(_COMMANDS, command_clients=("replays",) * 3),
     ),
     Mutant(

@@ -2,10 +2,11 @@
 
 from kvstore.cluster.commands import batches
 from kvstore.cluster.commands.command import Command, Kind, Refused, RetryKey, Submitter
+from kvstore.cluster.commands.retries.refusals import Reason, RetryRefused
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AtomicOperation, SetAction
 from kvstore.cluster.model.outbox import ChangeRequest
-from kvstore.cluster.model.requests import WriteRequest
+from kvstore.cluster.model.requests import Unknown, WriteRequest
 from kvstore.cluster.runtime.tasks import await_callback
 
 
@@ -48,6 +49,8 @@ async def submit(node, request, author=None):
     outcome = await await_callback(lambda on_outcome: begin(node, request, on_outcome, author))
     if isinstance(outcome, Refused):
         return outcome.outcome
+    if isinstance(outcome, RetryRefused) and outcome.reason is Reason.NOT_REPLICATED:
+        return Unknown(request.needed, 0, (), None)  # The client gets the same error code.
     if isinstance(outcome, Exception):
         raise outcome
     return outcome

@@ -42,26 +42,26 @@ class Replays:
         self._node = node
         self._history = history
 
-    async def of_transaction(self, command: Command, found: TxnKeyReused) -> TxnCompleted:
-        """Return a stored outcome if it belongs to this command. Raises RetryRefused."""
-        stored, replicas = found.stored_outcome, found.replicas
-        if stored.versioned_fingerprint != command.fingerprint:
-            raise RetryRefused(Reason.OTHER_REQUEST, command.fingerprint, stored.versioned_fingerprint)
+    async def of_transaction(self, command: Command, found: TxnCompleted | TxnKeyReused) -> TxnCompleted:
+        """Return a stored outcome if it belongs to this command and meets its `w`. Raises RetryRefused."""
+        if isinstance(found, TxnKeyReused):
+            if (stored := found.stored_outcome).versioned_fingerprint != command.fingerprint:
+                raise RetryRefused(Reason.OTHER_REQUEST, command.fingerprint, stored.versioned_fingerprint)
+            found = TxnCompleted(stored.result, found.replicas, is_replay=True)
         command.submitter.on_record()
-        written = {key: NONE for key, each in command.operations if each.writes and type(stored.result) is TxnApplied}
-        if written and command.needed > self._node.majority:  # The record proves only a majority.
-            replicas = await self._replicate(command, written)
-        return TxnCompleted(stored.result, replicas, is_replay=True)
-
-    async def require_unerased(self, command: Command, applied: TxnApplied) -> None:
-        """Refuse if a get or a getset has returned an erased value. An increment returns only what it wrote."""
-        returned = [
+        if not isinstance(applied := found.result, TxnApplied):
+            return found
+        written = {key: NONE for key, operation in command.operations if operation.writes}
+        if written and command.needed > self._node.majority:  # A stored outcome proves only a majority.
+            found = TxnCompleted(applied, await self._replicate(command, written), is_replay=True)
+        returned = [  # An increment returns only what it wrote.
             ReturnedValue(key, record.version, result.version if operation.writes else None)
             for (key, operation), result in zip(command.operations, applied.results, strict=True)
             if (record := result.returned_value) is not None and not isinstance(operation.action, AddAction)
         ]
         for value in await self._erased(command, returned):
             raise RetryRefused(Reason.ERASED, value.key)
+        return found
 
     async def of_batch(
         self, command: Command, level: Level, needed: int, results: Sequence[RecordedResult]

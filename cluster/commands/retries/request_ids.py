@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from kvstore.cluster.commands.retries.key_age import age_ms, is_forgotten
 from kvstore.cluster.coordination.coordinator import Coordinator
-from kvstore.cluster.coordination.reading.replicating_read import replicate
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.key_queue import RETRY_AFTER_S
 from kvstore.cluster.history.policies import Policies
@@ -23,7 +22,6 @@ from kvstore.cluster.model.requests import (
     Unknown,
     WriteOk,
 )
-from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.transactions.outcomes import (
     TransactionOutcome,
@@ -78,11 +76,7 @@ class RequestIds:
             if (logged := retries.logged_outcome(found.record, request_id, found.replicas)) is not None:
                 result = OperationResult(logged.version, 0, 0) if isinstance(logged, WriteOk) else logged
                 applied = TxnApplied([result]) if isinstance(result, OperationResult) else OperationFailed(0, result)
-                if isinstance(applied, TxnApplied) and request.needed > self._services.topology().majority:
-                    copied = await replicate(self._services, key, request.needed, deadline_s)
-                    if not isinstance(copied, ReadBackResult):  # The read proves only that a majority has the write.
-                        return Unknown(request.needed, 0, (), None)
-                return TxnCompleted(applied, found.replicas)
+                return TxnCompleted(applied, found.replicas, is_replay=True)
             if (status := retries.look_up(found.record, request_id)) is not retries.RequestStatus.NEW:
                 return Unknown(request.needed, 0, (), None, is_id_reused=status is retries.RequestStatus.REUSED)
         idempotency_key = idempotency_key_of(key, request_id)

@@ -15,7 +15,7 @@ from kvstore.cluster.commands.retries.replays import Replays
 from kvstore.cluster.commands.retries.request_ids import idempotency_key_of
 from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.intents import TxnApplied, txn_record_of
+from kvstore.cluster.model.intents import txn_record_of
 from kvstore.cluster.model.operations import InvalidValue, OperationFailed, SetAction, fits_request_log
 from kvstore.cluster.model.requests import NoDiskSpace, ReadOk, ReplicasUnavailable, Unknown
 from kvstore.cluster.protocol.writes.retries import RequestStatus, look_up
@@ -104,11 +104,9 @@ class Retries:
 
     async def complete(self, command: Command, outcome: TxnCompleted | TxnKeyReused) -> TxnCompleted:
         """Return a definite result that meets the command's `w`. Raises RetryRefused."""
-        if isinstance(outcome, TxnKeyReused):
+        if isinstance(outcome, TxnKeyReused) or outcome.is_replay:
             outcome = await self.replays.of_transaction(command, outcome)
         command.submitter.on_record()
-        if outcome.is_replay and type(outcome.result) is TxnApplied:
-            await self.replays.require_unerased(command, outcome.result)
         # List no more replicas than were required, so that every replay gets the same receipt.
         return TxnCompleted(outcome.result, outcome.replicas[: command.needed], outcome.is_replay)
 

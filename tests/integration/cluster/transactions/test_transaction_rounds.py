@@ -122,10 +122,12 @@ async def test_transaction_that_needs_more_than_a_majority_responds_after_the_un
 async def test_retry_that_needs_more_than_a_majority_succeeds_only_once_enough_replicas_have_the_values() -> None:
     cluster, keys = await with_two_keys()
     cluster.network.add_rule(Delivery.SILENT, Accept, target=2)
+    operations = [(key, AtomicOperation(SetAction(b"new"))) for key in keys]
+    request = TransactionRequest(operations, 3, 5.0, TxnIdempotencyKey(b"name", b"fingerprint"))
     for _ in range(2):
-        assert isinstance(await write_new(cluster, keys, needed=3), Unknown)
+        assert isinstance(await commands.submit(cluster.nodes[0], request), Unknown)
     cluster.network.heal()
-    retried = await write_new(cluster, keys, needed=3)
+    retried = await commands.submit(cluster.nodes[0], request)
     assert (retried.is_replay, len(retried.replicas)) == (True, 3)
     assert [cluster.values_on_disk(key) for key in keys] == [[b"new"] * 3] * 2
 
