@@ -10,11 +10,7 @@ from kvstore.cluster.coordination.reading.bounded_reads import BoundedReads
 from kvstore.cluster.coordination.reading.replicating_read import read_and_replicate
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import (
-    FencedReadOutcome,
-    ReadOutcome,
-    ReadRequest,
-)
+from kvstore.cluster.model.requests import FencedReadOutcome, ReadOutcome, ReadRequest
 from kvstore.cluster.outbox.service import Outbox
 from kvstore.cluster.runtime.tasks import await_callback
 

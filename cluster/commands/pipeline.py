@@ -109,7 +109,7 @@ class Pipeline:
         """Make the write conditional on the key's current version, if that meets the client's condition."""
         if command.condition_for is not None:
             if not isinstance(found := await self.node.read(command.operations[0][0], command.left_s), ReadOk):
-                raise Refused(ReplicasUnavailable(self.node.majority, 0, ()))
+                raise Refused(ReplicasUnavailable(self.node.majority, getattr(found, "got", 0), ()))
             version = None if found.record is None or found.record.value is None else found.record.version
             command.change_operation(condition=command.condition_for(version))
 

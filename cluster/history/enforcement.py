@@ -18,15 +18,8 @@ from kvstore.cluster.model.operations import (
     InvalidValue,
     SetAction,
 )
-from kvstore.cluster.model.requests import (
-    PolicyViolation,
-    ReplicasUnavailable,
-)
-from kvstore.cluster.transactions.outcomes import (
-    Recording,
-    TransactionOutcome,
-    TransactionRequest,
-)
+from kvstore.cluster.model.requests import PolicyViolation, ReplicasUnavailable
+from kvstore.cluster.transactions.outcomes import Recording, TransactionOutcome, TransactionRequest
 
 
 class PolicyEnforcer:

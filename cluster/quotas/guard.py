@@ -14,11 +14,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.operations import AtomicOperation
-from kvstore.cluster.model.requests import (
-    OverQuota,
-    ReplicasUnavailable,
-    WriteOk,
-)
+from kvstore.cluster.model.requests import OverQuota, ReplicasUnavailable, WriteOk
 from kvstore.cluster.quotas.forecast import Forecaster, Operations, Stored
 from kvstore.cluster.quotas.ledger import WAIT_SHARE, Charge, QuotaLedger
 

@@ -11,21 +11,9 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueues
 from kvstore.cluster.coordination.writing.primary import KEY_FROM_THE_FUTURE
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
-from kvstore.cluster.model.intents import (
-    BUSY,
-    TXN_RECORD_PREFIX,
-    TxnApplied,
-    TxnAttempt,
-)
+from kvstore.cluster.model.intents import BUSY, TXN_RECORD_PREFIX, TxnApplied, TxnAttempt
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationFailed, OperationResult
-from kvstore.cluster.model.requests import (
-    Conflict,
-    NodeOverloaded,
-    NoDiskSpace,
-    ReplicasUnavailable,
-    Unknown,
-    WriteOk,
-)
+from kvstore.cluster.model.requests import Conflict, NodeOverloaded, NoDiskSpace, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.abandoned import AbandonedTransactions

@@ -17,13 +17,7 @@ from multidict import istr
 from kvstore.api.rules import validation
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import (
-    ALWAYS,
-    IF_ABSENT,
-    Condition,
-    ConditionKind,
-    FencingToken,
-)
+from kvstore.cluster.model.requests import ALWAYS, IF_ABSENT, Condition, ConditionKind, FencingToken
 from kvstore.errors import BadFence
 from kvstore.server.http.parsing.key_path import percent_decode
 from kvstore.server.http.request_types import Headers

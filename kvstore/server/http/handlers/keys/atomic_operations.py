@@ -29,29 +29,18 @@ from kvstore.cluster.model.operations import (
     OperationResult,
     SetAction,
 )
-from kvstore.cluster.model.requests import (
-    Conflict,
-    InvalidFence,
-)
+from kvstore.cluster.model.requests import Conflict, InvalidFence
 from kvstore.cluster.transactions.outcomes import TxnCompleted, TxnKeyReused
 from kvstore.server.http.handlers.commands.refusals import problem_of
 from kvstore.server.http.handlers.commands.rejected_retries import Replay
 from kvstore.server.http.handlers.commands.retry_keys import operation_request_id
 from kvstore.server.http.handlers.commands.submitter import command_of, explained, run
 from kvstore.server.http.handlers.keys.operation_fields import check_weak_change
-from kvstore.server.http.parsing.conditions import (
-    fence_from_headers,
-    queue_ticket_from_headers,
-    write_condition,
-)
+from kvstore.server.http.parsing.conditions import fence_from_headers, queue_ticket_from_headers, write_condition
 from kvstore.server.http.parsing.media_types import content_type_to_store
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
-from kvstore.server.http.responses.failures import (
-    RETRY_WITH_SAME_KEY,
-    RETRY_WITHOUT_KEY,
-    failure_problem,
-)
+from kvstore.server.http.responses.failures import RETRY_WITH_SAME_KEY, RETRY_WITHOUT_KEY, failure_problem
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import ESTIMATE, format_receipt
 from kvstore.server.http.responses.response import REPLAYED, Response, json_response
@@ -109,9 +98,8 @@ async def look_up(spec: OperationSpec[Any], context: RequestContext) -> Replay:
 
 def replay_of(context: RequestContext, command: Command, found: TxnKeyReused, respond: Respond) -> Replay:
     async def replay() -> Response:
-        return respond(
-            context, command, await explained(context, context.service.cluster.pipeline.replay(command, found))
-        )
+        outcome = await explained(context, context.service.cluster.pipeline.replay(command, found))
+        return respond(context, command, outcome)
 
     return replay
 

@@ -174,6 +174,7 @@ def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes |
     """Start a put, or a delete if `value` is None."""
     params, key = context.params, context.name
     condition, preconditions, fence, content_type, queue_ticket, author, is_copy, has_session = astuple(write_headers)
+    context.body = value or b""  # The lookup of a rejected retry needs it again.
     if params.keep_ttl:
         context.run_in_task(partial(atomic_operations.write, context, SetAction(value, content_type, True)))
         return

@@ -14,6 +14,7 @@ from kvstore.cluster.model.requests import ListRequest, TimedOut, WriteRequest
 from kvstore.storage.ballot import version_text
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.integration.kvstore.server.http.probes import wait_until
+from tests.integration.kvstore.server.http.raw_http import connect, put, send
 
 
 async def test_default_client_write_is_replayed_when_its_response_is_lost(node: HttpNode) -> None:
@@ -119,3 +120,14 @@ async def test_only_a_generated_key_is_recorded_without_asking_the_primary(
 
     assert await sole_writers("?idempotency=auto", "generated") == [True, True]
     assert await sole_writers("", "chosen") == [False, False]
+
+
+@pytest.mark.parametrize("option", ["", "&keep-ttl=true"])
+async def test_rejected_retry_of_a_put_on_the_fast_path_gets_its_first_response(node, option):
+    stream, header = await connect(node), b"Idempotency-Key: once\r\n"
+    assert (await send(stream, put(b"%zz", b"", header))).status == 400  # The node now has these headers in its cache.
+    first = await send(stream, put(f"k?idempotency=auto{option}".encode(), b"value", header))
+
+    retry = await send(stream, put(f"k?idempotency=auto&consistency=weak{option}".encode(), b"value", header))
+
+    assert (retry.status, retry.body) == (200, first.body)
