@@ -66,7 +66,7 @@ class Pipeline:
         await self.retries.prepare(command)
         await command.submitter.admit(command)
         await self._resolve_condition(command)
-        outcome = await self.retries.run_once(command, self._write, self._begin_write)
+        outcome = await self.retries.run_once(command, self._write, self._begin_weak_change)
         is_converted = type(outcome) is TxnCompleted and (command.kind is Kind.WRITE or command.kind is Kind.GROUP)
         return as_write_outcome(command, outcome) if is_converted else outcome
 
@@ -205,7 +205,7 @@ class Pipeline:
         self._guard.finish(charge, *command.operations[0], outcome)
         on_outcome(outcome)
 
-    def _begin_write(self, command: Command, on_outcome: OnOutcome) -> None:
+    def _begin_weak_change(self, command: Command, on_outcome: OnOutcome) -> None:
         """Do what _write() does for a weak change, with a callback."""
         if self._may_write_now(command):
             self.executor.begin(command, command.left_s, on_outcome)

@@ -11,7 +11,7 @@ Reason = Enum(
 
 
 class RetryRefused(Exception):
-    """Nothing was done in this attempt. The HTTP server has the message for each reason, and uses the `facts` in it."""
+    """This attempt was not applied, but an earlier one may have been. The HTTP server puts `facts` into a message."""
 
     def __init__(self, reason: Reason, *facts: Any) -> None:
         self.reason = reason
