@@ -10,12 +10,11 @@ from msgspec.structs import replace
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
-from kvstore.cluster.model.operations import Action, AtomicOperation, OperationFailed
+from kvstore.cluster.model.operations import Action, OperationFailed, Operations
 from kvstore.cluster.model.requests import Condition
 from kvstore.cluster.model.sessions import SessionVersions
 from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
 
-type Operations = Sequence[tuple[bytes, AtomicOperation]]
 type OnOutcome = Callable[[Any], None]
 
 
@@ -83,7 +82,7 @@ class Submitter(Struct, frozen=True):
         """Return the hash that tells a retry from another request with the same idempotency key."""
         raise NotImplementedError
 
-    def secret(self) -> str:
+    def secret(self, key: RetryKey) -> str:
         """Return the secret of the access token to which the idempotency key belongs."""
         return ""
 

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from kvstore.cluster.commands.command import Command, Kind, OnOutcome, Operations
+from kvstore.cluster.commands.command import Command, Kind, OnOutcome
 from kvstore.cluster.commands.retries.request_ids import RequestIds
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
@@ -15,15 +15,14 @@ from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
-from kvstore.cluster.model.operations import AtomicOperation, OperationFailed
-from kvstore.cluster.model.outbox import ChangeRequest
-from kvstore.cluster.model.requests import Conflict, WriteOk, WriteRequest
+from kvstore.cluster.model.operations import AtomicOperation, OperationFailed, Operations
+from kvstore.cluster.model.requests import Conflict, WriteOk
 from kvstore.cluster.outbox.service import Outbox
 from kvstore.cluster.quotas.ledger import QuotaLedger
 from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest, TxnCompleted
 from kvstore.cluster.transactions.service import TransactionService
-from kvstore.cluster.write_path.batch import OnOutcomes, RunningWrites
+from kvstore.cluster.write_path.batch import OnOutcomes, RunningWrites, Writes
 from kvstore.storage.ballot import unix_ms_of
 
 GROUP_KEYS_MAX = 32
@@ -45,8 +44,8 @@ class Executor:
         self.coordinator = coordinator
         self._transactions = transactions
         self._policies = policies
-        self.request_ids = RequestIds(services, coordinator, policies)
-        self.enforcer = PolicyEnforcer(services, policies, self._transact_once)
+        self.request_ids = RequestIds(services, coordinator, policies, self._transact_unheld)
+        self.enforcer = PolicyEnforcer(services, policies, self.request_ids.transact)
         self.outbox = Outbox(services, coordinator, policies, self.enforcer, quotas, deliver, outbox_bytes_max)
 
     def is_direct(self, command: Command) -> bool:
@@ -80,32 +79,30 @@ class Executor:
         return sorted({*indexes}.difference(enforced)), [*batched(shared, GROUP_KEYS_MAX), *alone]
 
     def begin(self, command: Command, timeout_s: float, on_outcome: OnOutcome) -> None:
-        key, operation = command.operations[0]
-        above = command.above and self.write_above(command.above)
         if command.kind is Kind.WRITE:
-            self.coordinator.begin_write(_write_request(command, key, operation, timeout_s, above), on_outcome)
+            self.coordinator.begin_write(self._writes(command, timeout_s), on_outcome)
         else:
-            change = ChangeRequest(key, operation.action, operation.ttl_ms, command.level, timeout_s, above)  # type: ignore[arg-type]
             self.coordinator.delayed.add(running := RunningWrites(command.operations, 1))  # A policy change waits.
-            self.outbox.begin_change(change, partial(self._end_change, running, on_outcome))
+            self.outbox.begin_change(self._writes(command, timeout_s), partial(self._end_change, running, on_outcome))
 
     def _end_change(self, running: RunningWrites, on_outcome: OnOutcome, outcome: Any) -> None:
         self.coordinator.delayed.discard(running)
         on_outcome(outcome)
 
     def begin_group(self, group: Command, on_outcomes: OnOutcomes) -> None:
-        above, timeout_s = group.above and self.write_above(group.above), group.timeout_s
-        requests = [_write_request(group, key, operation, timeout_s, above) for key, operation in group.operations]
-        self.coordinator.begin_writes(requests, timeout_s, on_outcomes)
+        self.coordinator.begin_writes(self._writes(group, group.timeout_s), on_outcomes)
+
+    def _writes(self, command: Command, timeout_s: float) -> Writes:
+        above = command.above and self.write_above(command.above)
+        return Writes(command.operations, command.level, command.needed, timeout_s, above)
 
     async def run(self, command: Command) -> Any:
         """Return the command's outcome, which is that of a transaction if the command has to run as one."""
-        kind, (key, operation) = command.kind, command.operations[0]
+        key, operation = command.operations[0]
         if command.is_weak_change:
             return await await_callback(partial(self.begin, command, command.left_s))
-        if kind is Kind.WRITE and not self._needs_transaction(key, operation):
-            above = command.above and self.write_above(command.above)
-            return await self.coordinator.write(_write_request(command, key, operation, command.left_s, above))
+        if command.kind is Kind.WRITE and not self._needs_transaction(key, operation):
+            return await self.coordinator.write(self._writes(command, command.left_s))
         if command.level is not Level.STRONG:
             return self.enforcer.weak_write_violation(key)
         stored = command.idempotency_key, command.record_keys, command.rejection, command.sizes or {}
@@ -117,20 +114,14 @@ class Executor:
             return await self.enforcer.transact(request, author)
         return await self._transact_unheld(request)
 
-    async def _transact_once(self, request: TransactionRequest) -> TransactionOutcome:
-        return await self.request_ids.transact(request, self._transact_unheld)
-
     async def _transact_unheld(self, request: TransactionRequest) -> TransactionOutcome:
         """Run a transaction, once no snapshot listing holds any of its keys."""
-        if (wait := self._services.hooks.wait) is None:
-            return await self._transact_now(request)
-        with self.coordinator.tracking_delayed(request.operations):
-            timeout_s = await wait([key for key, _ in request.operations], request.timeout_s)
-            return await self._transact_now(replace(request, timeout_s=timeout_s))
-
-    async def _transact_now(self, request: TransactionRequest) -> TransactionOutcome:
-        self.coordinator.running.add(running := RunningWrites(request.operations, 1))
+        running = RunningWrites(request.operations, 1)
         try:
+            if (wait := self._services.hooks.wait) is not None:
+                self.coordinator.delayed.add(running)
+                request = replace(request, timeout_s=await wait([key for key, _ in running.items], request.timeout_s))
+            self.coordinator.running.add(running)
             return await self._transactions.execute(request)
         finally:
             self.coordinator.untrack(running)
@@ -151,21 +142,3 @@ def as_write_outcome(command: Command, completed: TxnCompleted) -> Any:
         return replace(cast(Conflict, completed.result.reason), acks=len(replicas), replicas=replicas)
     written = [WriteOk(result.version, len(replicas), replicas) for result in completed.result.results]
     return written if command.kind is Kind.GROUP else written[0]
-
-
-def _write_request(command: Command, key: bytes, operation: Any, timeout_s: float, above: int) -> WriteRequest:
-    action = operation.action
-    return WriteRequest(
-        key,
-        action.value,
-        action.content_type,
-        command.level,
-        command.needed,
-        timeout_s,
-        operation.condition,
-        operation.ttl_ms,
-        operation.fence,
-        operation.queue_ticket,
-        operation.request_id,
-        above=above,
-    )

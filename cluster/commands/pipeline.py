@@ -10,21 +10,25 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.cluster.commands.command import Command, Kind, OnOutcome, Operations, Refused
+from kvstore.cluster.commands.command import Command, Kind, OnOutcome, Refused
 from kvstore.cluster.commands.execution import Executor, as_write_outcome
 from kvstore.cluster.commands.node_access import NodeAccess
 from kvstore.cluster.commands.retries.service import Retries
 from kvstore.cluster.commands.sessions import Sessions
-from kvstore.cluster.history.enforcement import policies_unknown, policy_changed
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import SetAction
+from kvstore.cluster.model.consistency_policies import allows_write
+from kvstore.cluster.model.keys import REGISTER_PREFIX
+from kvstore.cluster.model.operations import Operations
 from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable
 from kvstore.cluster.outbox.deletes import OrderedDeletes
 from kvstore.cluster.quotas.guard import QuotaGuard
 from kvstore.cluster.quotas.ledger import Charge
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.cluster.write_path.batch import OnOutcomes
+
+POLICIES_UNKNOWN = "this node is new, and must first read the policies from a majority"
+POLICY_CHANGED = "a policy's writes_need has changed since the request arrived"
 
 
 class Pipeline:
@@ -66,7 +70,7 @@ class Pipeline:
         await self.retries.prepare(command)
         await command.submitter.admit(command)
         await self._resolve_condition(command)
-        outcome = await self.retries.run_once(command, self._write, self._begin_weak_change)
+        outcome = await self.retries.run_once(command, self._write)
         is_converted = type(outcome) is TxnCompleted and (command.kind is Kind.WRITE or command.kind is Kind.GROUP)
         return as_write_outcome(command, outcome) if is_converted else outcome
 
@@ -97,8 +101,8 @@ class Pipeline:
         charge, outcome = await self._charge_quotas(command), None
         try:
             await self._read_policies(command)
-            if self._is_too_weak(command):
-                return policy_changed(command.needed)
+            if self._is_too_weak(command):  # A retry gets the level and the `w` that it needs, or a clear refusal.
+                return ReplicasUnavailable(command.needed, 0, (), POLICY_CHANGED)
             outcome = await self.executor.run(command)
         finally:
             if charge is not None:
@@ -114,8 +118,7 @@ class Pipeline:
             command.change_operation(condition=command.condition_for(version))
 
     def _deleted_after_changes(self, operations: Operations) -> list[bytes]:
-        actions = ((key, operation.action) for key, operation in operations if key in self._outbox_keys)
-        return [key for key, action in actions if type(action) is SetAction and action.value is None]
+        return [key for key, operation in operations if key in self._outbox_keys and operation.deletes]
 
     async def _confirm_lease(self, command: Command) -> None:
         """Catch up with the policies for a strong write that finds no lease."""
@@ -151,16 +154,15 @@ class Pipeline:
         if not (policies.is_current if is_strong else policies.is_loaded):
             await policies.refresh(command.left_s / 2)
             if not policies.is_loaded:
-                needed = command.needed
-                raise Refused(ReplicasUnavailable(needed, 0, ()) if is_strong else policies_unknown(needed))
+                raise Refused(ReplicasUnavailable(command.needed, 0, (), "" if is_strong else POLICIES_UNKNOWN))
 
     def _is_too_weak(self, command: Command) -> bool:
         """Return True if a write is below the `writes_need` of its prefix."""
         if prefixes := self.policies.consistency.prefixes:
-            needed = 1 if command.is_weak_change else command.needed
+            needed, n = 1 if command.is_weak_change else command.needed, self.node.services.topology().n
             for key, operation in command.operations:
-                is_subject = key.startswith(prefixes) and operation.writes
-                if is_subject and self.executor.enforcer.is_too_weak(key, command.level, needed):
+                is_subject = key.startswith(prefixes) and operation.writes and not key.startswith(REGISTER_PREFIX)
+                if is_subject and not allows_write(self.policies.consistency.policy_of(key), command.level, needed, n):
                     return True
         return False
 
@@ -204,13 +206,6 @@ class Pipeline:
     def _finish_charge(self, charge: Charge, command: Command, on_outcome: OnOutcome, outcome: Any) -> None:
         self._guard.finish(charge, *command.operations[0], outcome)
         on_outcome(outcome)
-
-    def _begin_weak_change(self, command: Command, on_outcome: OnOutcome) -> None:
-        """Do what _write() does for a weak change, with a callback."""
-        if self._may_write_now(command):
-            self.executor.begin(command, command.left_s, on_outcome)
-        else:
-            self._spawn(partial(self._write, command), on_outcome, "run a command")
 
     # -- The writes of batches and of the outbox ---------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ The command's `w` also applies to the keys that it finds deleted, because a repl
 
 import asyncio
 from collections.abc import Mapping
+from operator import itemgetter
 from typing import Any
 
 from kvstore.cluster.commands.batches import Batch, BatchRun, BulkSubmitter, NotStarted, Results
@@ -71,12 +72,6 @@ class PrefixDelete(Batch):
     deleted: int = 0
 
 
-class _Failures(Results):
-    def add(self, index: int, outcome: Any) -> None:
-        if type(outcome) is not WriteOk:
-            self.outcomes[index] = outcome
-
-
 async def delete_prefix(pipeline: Pipeline, command: PrefixDelete) -> tuple[bytes, Any] | None:
     """Return None, or the key and the outcome of the worst delete that has failed. Raises Refused."""
     table, submitter = pipeline.policies.table, command.submitter
@@ -131,13 +126,15 @@ async def _delete_page(
 ) -> tuple[bytes, Any] | None:
     operations = [(key, _DELETE) for key in sizes]
     page = Batch(Kind.BULK, operations, command.level, command.needed, timeout_s, command.author, command.submitter)
-    page.sizes, failures = sizes, _Failures()
+    page.sizes, results = sizes, Results()
     page.start()
     await command.submitter.admit(page)
-    await BatchRun(pipeline, page, failures, max(DELETES_PER_BLOCK_MIN, -(-len(sizes) // BLOCKS_PER_DELETE))).run()
-    command.deleted += len(sizes) - len(failures.outcomes)
-    failed = ((operations[index][0], outcome) for index, outcome in sorted(failures.outcomes.items()))
-    return max(failed, key=lambda each: isinstance(each[1], Unknown | Exception), default=None)
+    await BatchRun(pipeline, page, results, max(DELETES_PER_BLOCK_MIN, -(-len(sizes) // BLOCKS_PER_DELETE))).run()
+    failed = [(operations[index][0], each) for index, each in results.outcomes.items() if type(each) is not WriteOk]
+    command.deleted += len(sizes) - len(failed)
+    return max(
+        sorted(failed, key=itemgetter(0)), key=lambda each: isinstance(each[1], Unknown | Exception), default=None
+    )
 
 
 async def replicate_deleted(command: PrefixDelete, level: Level, last: bytes | None, ended_version: int) -> None:

@@ -52,15 +52,12 @@ class Sessions:
         if (session := command.session) is None:
             return
         key, operation = command.operations[0]
-        is_delete = command.kind is Kind.WRITE and operation.action.value is None  # type: ignore[union-attr]
-        uses_outbox = command.level is not Level.STRONG and (is_delete or command.is_weak_change)
+        uses_outbox = command.level is not Level.STRONG and (operation.deletes or command.is_weak_change)
         await self._follow(command, [key for key, _ in command.operations], uses_outbox)
-        if command.kind is not Kind.WRITE and (
-            keys := {key for key, _ in command.operations if session.version_of(key)}
-        ):
+        if command.kind is not Kind.WRITE:
             deadline_s = command.deadline_s - (1 - DELIVERY_SHARE) * command.left_s
             follow = partial(self._follow_weak_write, session, command.level, deadline_s)
-            await for_each_concurrently(sorted(keys), follow, min(len(keys), READS_AT_ONCE))
+            await for_each_concurrently([*filter(session.version_of, dict(command.operations))], follow, READS_AT_ONCE)
         seen = session.version_before_change(key) if command.is_weak_change else session.version_of(key)
         command.above = max(command.above, seen)
 
@@ -139,7 +136,7 @@ class Sessions:
             session.record_change(key, changes[key], is_delivered=True)
 
         on_wait()
-        await for_each_concurrently(changes, follow, min(len(changes), READS_AT_ONCE))
+        await for_each_concurrently(changes, follow, READS_AT_ONCE)
         return max(timeout_s - (now_s() - began_s), timeout_s * (1 - DELIVERY_SHARE))
 
     async def record(self, command: Command, outcome: Any) -> Any:

@@ -12,8 +12,7 @@ that awaits the result, so cancelling that task does not cancel anything that wa
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import Any, assert_never
@@ -46,14 +45,12 @@ from kvstore.cluster.model.requests import (
     TimedOut,
     Unknown,
     WriteOutcome,
-    WriteOutcomes,
-    WriteRequest,
 )
 from kvstore.cluster.protocol.disk_full import change_needs_disk_space
 from kvstore.cluster.protocol.messages.replication import Change, ReadBackResult
 from kvstore.cluster.protocol.writes.retries import LoggedResult
 from kvstore.cluster.runtime.tasks import await_callback, call_safely
-from kvstore.cluster.write_path.batch import ChangeBatch, OnOutcomes, RunningWrites, batch_of_one, report_single
+from kvstore.cluster.write_path.batch import ChangeBatch, OnOutcomes, RunningWrites, Writes, batch_of_one, report_single
 from kvstore.storage.keyspace import slices_of
 
 NO_SPACE_FOR_VALUE = (
@@ -89,88 +86,61 @@ class Coordinator:
 
     # -- writes ------------------------------------------------------------------------------------------------------
 
-    async def write(self, request: WriteRequest) -> WriteOutcome:
-        """Write or delete a key at the request's consistency level."""
-        with self.tracking_delayed([(request.key, request)]):
-            return await self._check_fence_and_write(request)
+    async def write(self, write: Writes) -> WriteOutcome:
+        """Write or delete one key, after a check of its fencing token."""
+        ((key, operation),) = write.operations
+        self.delayed.add(delayed := RunningWrites(write.operations, 1))
+        try:
+            if (fence := operation.fence) is not None:
+                deadline_s = self._context.clock.monotonic_s() + write.timeout_s
+                rejection: WriteOutcome | None = self._check_write(key, operation, write.needed)
+                rejection = rejection or await self.check_fence(fence, key, write.timeout_s, bool(operation.request_id))
+                if rejection is not None:
+                    return rejection
+                write = replace(write, timeout_s=deadline_s - self._context.clock.monotonic_s())
+            return await await_callback(lambda done: self.begin_writes(write, partial(report_single, done)))
+        finally:
+            self.delayed.discard(delayed)
 
-    async def _check_fence_and_write(self, request: WriteRequest) -> WriteOutcome:
-        began_s = self._context.clock.monotonic_s()
-        remaining_s = request.timeout_s
-        if request.fence is not None:
-            may_be_retry = request.request_id is not None
-            rejection: WriteOutcome | None = self._check_request(request)
-            rejection = rejection or await self.check_fence(request.fence, request.key, remaining_s)
-            # A retry-safe write with a stale token continues. The key rejects it too, unless the key's request log
-            # shows that an earlier attempt was applied.
-            if rejection is not None and not (may_be_retry and isinstance(rejection, Conflict)):
-                return rejection
-            remaining_s -= self._context.clock.monotonic_s() - began_s
-        return await await_callback(
-            lambda done: self.begin_writes((request,), remaining_s, partial(report_single, done))
-        )
-
-    def begin_write(self, request: WriteRequest, on_outcome: OnOutcome) -> None:
+    def begin_write(self, write: Writes, on_outcome: OnOutcome) -> None:
         """Start one write as begin_writes() does. `on_outcome` gets the outcome or an exception once."""
-        self.begin_writes((request,), request.timeout_s, partial(report_single, on_outcome))
+        self.begin_writes(write, partial(report_single, on_outcome))
 
-    def begin_writes(
-        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
-    ) -> None:
-        """Start writes of different keys that share one consistency level, quorum size and timeout.
-
-        Fencing tokens are not checked here. `on_outcomes` receives (index, outcome) pairs as the writes finish, each
-        index exactly once. It may be called several times, and possibly before this method returns.
-        """
+    def begin_writes(self, writes: Writes, on_outcomes: OnOutcomes) -> None:
+        """Start writes, without a check of their fencing tokens. `on_outcomes` may be called before this returns."""
         if self._hooks.delay is None:
-            self._begin_admitted(requests, timeout_s, on_outcomes)
+            self._begin_admitted(writes, on_outcomes)
             return
-        now_s = self._context.clock.monotonic_s
-        deadline_s = now_s() + timeout_s
-        self.delayed.add(delayed := RunningWrites([(request.key, request) for request in requests], len(requests)))
+        operations, now_s = writes.operations, self._context.clock.monotonic_s
+        deadline_s = now_s() + writes.timeout_s
+        self.delayed.add(delayed := RunningWrites(operations, len(operations)))
 
         def begin(indexes: Sequence[int]) -> None:
-            def report(outcomes: WriteOutcomes) -> None:
-                delayed.unfinished -= len(outcomes)
-                if not delayed.unfinished:
-                    self.delayed.discard(delayed)
+            def report(outcomes: Sequence[tuple[int, Any]]) -> None:
                 on_outcomes([(indexes[index], outcome) for index, outcome in outcomes])
 
-            self._begin_admitted([requests[index] for index in indexes], deadline_s - now_s(), report)
+            part = replace(writes, operations=[operations[index] for index in indexes], timeout_s=deadline_s - now_s())
+            self._begin_admitted(part, partial(self._report, delayed, report))
 
-        self._hooks.delay([request.key for request in requests], timeout_s, begin)
+        self._hooks.delay([key for key, _ in operations], writes.timeout_s, begin)
 
-    def _begin_admitted(
-        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
-    ) -> None:
-        context = self._context
-        first = requests[0]
-        now_ms = context.ballots.now_ms()
-        deadline_s = context.clock.monotonic_s() + timeout_s
-        batch = self.track(ChangeBatch(_puts_of(requests, now_ms), first.needed, deadline_s, on_outcomes))
-        batch.above = first.above
-        indexes: Sequence[int] = range(len(requests))
+    def _begin_admitted(self, writes: Writes, on_outcomes: OnOutcomes) -> None:
+        context, operations, needed = self._context, writes.operations, writes.needed
+        deadline_s = context.clock.monotonic_s() + writes.timeout_s
+        batch = self.track(ChangeBatch(_puts_of(operations, context.ballots.now_ms()), needed, deadline_s, on_outcomes))
+        batch.above = writes.above
+        indexes: Sequence[int] = range(len(operations))
         if self._health.flags or self._space.is_low:
-            rejections = {
-                index: rejection for index in indexes if (rejection := self._check_request(requests[index])) is not None
-            }
+            rejections = {index: found for index in indexes if (found := self._check_write(*operations[index], needed))}
             indexes = [index for index in indexes if index not in rejections]
             if rejections:
                 call_safely(batch.on_outcomes, list(rejections.items()))
-        if first.level is not Level.STRONG:
-            self._weak_writer.submit(batch, indexes, first.level)
-        elif first.is_sole_writer and all(map(self._is_writable_replica, requests)):
+        if writes.level is not Level.STRONG:
+            self._weak_writer.submit(batch, indexes, writes.level)
+        elif writes.is_sole_writer and all(self._is_writable_replica(key) for key, _ in operations):
             self._primary.submit(batch, indexes)
         else:
             self.submit(batch, indexes)
-
-    @contextmanager
-    def tracking_delayed(self, items: Sequence[tuple[bytes, Any]]) -> Iterator[None]:
-        self.delayed.add(delayed := RunningWrites(items, 1))
-        try:
-            yield
-        finally:
-            self.delayed.discard(delayed)
 
     def track(self, batch: ChangeBatch) -> ChangeBatch:
         """List the batch as running until all its writes have their outcomes, and return it."""
@@ -186,19 +156,20 @@ class Coordinator:
 
     def untrack(self, running: RunningWrites) -> None:
         self.running.discard(running)
+        self.delayed.discard(running)
         if self._hooks.on_finished is not None:
             self._hooks.on_finished(running)
 
-    def _is_writable_replica(self, request: WriteRequest) -> bool:
+    def _is_writable_replica(self, key: bytes) -> bool:
         peer_health = self._context.peer_health
-        is_writable = self._own_id in peer_health.writable(self._topology().replicas_of(request.key))
+        is_writable = self._own_id in peer_health.writable(self._topology().replicas_of(key))
         return is_writable and not peer_health.own_sickness
 
-    def _check_request(self, request: WriteRequest) -> NoDiskSpace | ReplicasUnavailable | None:
+    def _check_write(self, key: bytes, operation: Any, needed: int) -> NoDiskSpace | ReplicasUnavailable | None:
         """A history is written outside a transaction only to make it smaller. The list of erasures is bounded."""
-        needs_disk_space = request.value is not None and not request.key.startswith((HISTORY_PREFIX, ERASURES_KEY))
-        rejection = self.check_writable(request.needed, needs_disk_space=needs_disk_space)
-        if rejection is None and needs_disk_space and not self._space.fits(len(request.value or b"")):
+        needs_disk_space = not (operation.deletes or key.startswith((HISTORY_PREFIX, ERASURES_KEY)))
+        rejection = self.check_writable(needed, needs_disk_space=needs_disk_space)
+        if rejection is None and needs_disk_space and not self._space.fits(len(operation.action.value)):
             return NoDiskSpace(NO_SPACE_FOR_VALUE)
         return rejection
 
@@ -322,13 +293,14 @@ class Coordinator:
         assert_never(outcome)
 
     async def check_fence(
-        self, fence: FencingToken, key: bytes, timeout_s: float
+        self, fence: FencingToken, key: bytes, timeout_s: float, may_be_retry: bool = False
     ) -> Conflict | InvalidFence | ReplicasUnavailable | NodeOverloaded | None:
         """Check that the lock really granted a request's fencing token. Return None if so, and otherwise the rejection.
 
         A fencing token that passes this check can still be rejected later, if the key has seen a higher one. If the
-        token was never granted and the key has also seen a higher one, the rejection is a Conflict (stale token). The
-        key is certain to refuse a token that gets a Conflict, so a possible retry can go on to it.
+        token was never granted and the key has also seen a higher one, the rejection is a Conflict (stale token). A
+        possible retry passes with a stale token, because its first attempt may have been applied. If not, the key
+        refuses the token.
         """
         deadline_s = self._context.clock.monotonic_s() + timeout_s
         rejection = await self.granted_fences.check(fence, timeout_s)
@@ -336,30 +308,32 @@ class Coordinator:
             return rejection
         if rejection.is_stale:
             lowest = FencingToken(fence.lock, max(rejection.lowest_usable, fence.number + 1))
-            return await self.granted_fences.shut_out(key, lowest, deadline_s)
+            refusal = await self.granted_fences.shut_out(key, lowest, deadline_s)
+            return None if may_be_retry and isinstance(refusal, Conflict) else refusal
         if fence.number < rejection.highest:
             remaining_s = deadline_s - self._context.clock.monotonic_s()
             found = await self.read(ReadRequest(key, Level.STRONG, self._topology().majority, remaining_s))
             if isinstance(found, ReadOk) and (seen := highest_fence_seen(found.record, fence)) > fence.number:
-                return Conflict(live_version(found.record), found.acks, found.replicas, fence=seen)
+                conflict = Conflict(live_version(found.record), found.acks, found.replicas, fence=seen)
+                return None if may_be_retry else conflict
         return rejection
 
 
-def _puts_of(requests: Sequence[WriteRequest], now_ms: int) -> list[tuple[bytes, PutChange]]:
+def _puts_of(operations: Sequence[tuple[bytes, Any]], now_ms: int) -> list[tuple[bytes, PutChange]]:
     return [
         (
-            request.key,
+            key,
             PutChange(
-                request.value,
-                request.content_type,
-                request.condition,
-                request.expires_at_ms(now_ms) if request.ttl_ms else 0,
+                put.action.value,
+                put.action.content_type,
+                put.condition,
+                now_ms + put.ttl_ms if put.ttl_ms and not put.deletes else 0,
                 now_ms,
-                request.fence,
-                request.queue_ticket,
+                put.fence,
+                put.queue_ticket,
                 False,
-                request.request_id,
+                put.request_id,
             ),
         )
-        for request in requests
+        for key, put in operations
     ]

@@ -11,6 +11,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import History, history_key
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
+from kvstore.cluster.model.operations import AtomicOperation, SetAction
 from kvstore.cluster.model.requests import (
     ALWAYS,
     Condition,
@@ -21,9 +22,9 @@ from kvstore.cluster.model.requests import (
     ReadOk,
     ReadRequest,
     WriteOk,
-    WriteRequest,
 )
 from kvstore.cluster.protocol.messages.replication import Scan, ScanReply
+from kvstore.cluster.write_path.batch import Writes
 from kvstore.storage.live_row import LiveRow
 from kvstore.storage.record import Record
 
@@ -95,8 +96,8 @@ class InternalKeys:
         """
         kind = ConditionKind.IF_VERSION if version else ConditionKind.IF_ABSENT
         condition = ALWAYS if version is None else Condition(kind, version)
-        request = WriteRequest(key, value, "", Level.STRONG, self._majority, timeout_s, condition)
-        outcome = await self._coordinator.write(request)
+        operations = [(key, AtomicOperation(SetAction(value), condition))]
+        outcome = await self._coordinator.write(Writes(operations, Level.STRONG, self._majority, timeout_s))
         if not isinstance(outcome, WriteOk | Conflict):
             raise MayBeChanged(outcome)
         return outcome.version if isinstance(outcome, WriteOk) else 0

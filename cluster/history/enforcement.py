@@ -6,10 +6,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.policies import Policies
-from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.consistency_policies import allows_write
 from kvstore.cluster.model.history import Author
-from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import (
     DIGITS_MAX,
     AddAction,
@@ -18,7 +15,7 @@ from kvstore.cluster.model.operations import (
     InvalidValue,
     SetAction,
 )
-from kvstore.cluster.model.requests import PolicyViolation, ReplicasUnavailable
+from kvstore.cluster.model.requests import PolicyViolation
 from kvstore.cluster.transactions.outcomes import Recording, TransactionOutcome, TransactionRequest
 
 
@@ -32,13 +29,6 @@ class PolicyEnforcer:
         self._services = services
         self._policies = policies
         self._transact = transact
-
-    def is_too_weak(self, key: bytes, level: Level, needed: int) -> bool:
-        """Return True if a write is below the `writes_need` of its key. Its outcome is then policy_changed()."""
-        policy = self._policies.consistency.policy_of(key)
-        if not policy.writes_need or key.startswith(REGISTER_PREFIX):
-            return False
-        return not allows_write(policy, level, needed, self._services.topology().n)
 
     async def transact(self, request: TransactionRequest, author: Author | None) -> TransactionOutcome:
         """Run a transaction or an atomic operation under the policies of its keys."""
@@ -90,35 +80,14 @@ class PolicyEnforcer:
     def limit_growth(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
         """Return an operation that fails instead of exceeding its key's size limit. A counter gets a range for that."""
         action = operation.action
-        if not isinstance(action, AddAction):
-            return self._limit_append(key, operation)
-        if not 0 < (limit := self._policies.table.policy_of(key).value_bytes_max) <= DIGITS_MAX:
+        limit = self._policies.table.policy_of(key).value_bytes_max if type(action) in (AddAction, AppendAction) else 0
+        if isinstance(action, AppendAction) and 0 < limit < action.bytes_max:
+            return replace(operation, action=replace(action, bytes_max=limit))
+        if not (isinstance(action, AddAction) and 0 < limit <= DIGITS_MAX):
             return operation
         lowest, highest = 1 - 10 ** (limit - 1), 10**limit - 1
         minimum, maximum = max(lowest, int(action.minimum or lowest)), min(highest, int(action.maximum or highest))
         return replace(operation, action=replace(action, minimum=str(minimum), maximum=str(maximum)))
-
-    def _limit_append(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
-        """Return an append with the size limit of its key's policy, and any other operation unchanged."""
-        action = operation.action
-        if isinstance(action, AppendAction):
-            limit = self._policies.table.policy_of(key).value_bytes_max
-            if 0 < limit < action.bytes_max:
-                return replace(operation, action=replace(action, bytes_max=limit))
-        return operation
-
-
-def policies_unknown(needed: int) -> ReplicasUnavailable:
-    """Return the outcome of a weak write at a node that has never read the policies, which may forbid the write."""
-    return ReplicasUnavailable(needed, 0, (), "this node is new, and must first read the policies from a majority")
-
-
-def policy_changed(needed: int) -> ReplicasUnavailable:
-    """Return the outcome of a write that is below `writes_need` although the HTTP server has accepted it.
-
-    The node has learned of the policy in between. A retry gets the level and the `w` that it needs, or a clear refusal.
-    """
-    return ReplicasUnavailable(needed, 0, (), "a policy's writes_need has changed since the request arrived")
 
 
 def _is_in_own_range(operation: AtomicOperation, number: str) -> bool:

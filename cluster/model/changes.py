@@ -33,7 +33,7 @@ class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """The coordinator's time when the write started. The write treats a value that had expired by then as absent."""
     fence: FencingToken | None = None
     queue_ticket: NonNegativeInt64 = 0
-    """The write's priority among competing conditional writes. See WriteRequest.queue_ticket."""
+    """The write's priority among competing conditional writes. See AtomicOperation.queue_ticket."""
     keeps_value: bool = False
     """True if this put changes only the TTL, because it combines several touch operations."""
     request_id: RequestId | None = None

@@ -112,7 +112,9 @@ class AtomicOperation(Struct, frozen=True, array_like=True, tag=4):
     create the key.
     """
     queue_ticket: NonNegativeInt64 = 0
-    """The operation's priority among competing conditional writes. See WriteRequest.queue_ticket."""
+    """The client's place in the queue for a contended key, as returned by its previous failed compare-and-set. Among
+    competing conditional writes, the client that has been retrying longest goes first.
+    """
     now_ms: NonNegativeInt64 = 0
     """The coordinator's time in Unix milliseconds. The TTL counts from this time."""
     request_id: RequestId | None = None
@@ -124,6 +126,10 @@ class AtomicOperation(Struct, frozen=True, array_like=True, tag=4):
     def writes(self) -> bool:
         """Return True if the operation gives the key a new version."""
         return self.action is not None and type(self.action) is not GetAction
+
+    @property
+    def deletes(self) -> bool:
+        return type(self.action) is SetAction and self.action.value is None
 
     @property
     def reads(self) -> bool:
@@ -147,6 +153,9 @@ class AtomicOperation(Struct, frozen=True, array_like=True, tag=4):
         if isinstance(evaluated.reason, Conflict):
             return replace(evaluated.reason, acks=len(replicas), replicas=replicas)
         return replace(evaluated.reason, replicas=replicas)
+
+
+type Operations = Sequence[tuple[bytes, AtomicOperation]]
 
 
 class Evaluated(Struct, frozen=True):

@@ -9,7 +9,6 @@ from itertools import groupby
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, Evaluated, evaluate
 from kvstore.storage.ballot import NONE, unix_ms_of
@@ -22,18 +21,6 @@ WINDOW_SLACK_MS = 1_000
 """By how much a delivery and the nodes' clocks can shift the time at which a key seems to have been created."""
 CANCELLED_MS = 1
 """The expiry time that marks a change as cancelled. No request has it, because it is in 1970."""
-
-
-class ChangeRequest(Struct, frozen=True, gc=False):
-    """A request to increment or append at the weak or eventual level."""
-
-    key: bytes
-    action: AddAction | AppendAction
-    ttl_ms: int
-    level: Level
-    timeout_s: float
-    above: int = NONE
-    """A version that the change's provisional version must exceed."""
 
 
 class OutboxFull(Struct, frozen=True):
@@ -149,7 +136,7 @@ def unexpired(record: Record | None, now_ms: int) -> Record | None:
 
 
 def expiry_of(
-    request: ChangeRequest, start: Record | None, estimate: Record | None, last: WaitingChange | None, now_ms: int
+    request: AtomicOperation, start: Record | None, estimate: Record | None, last: WaitingChange | None, now_ms: int
 ) -> tuple[int, bool]:
     """Return the fields `expires_at_ms` and `ends_with_key` of a new change.
 

@@ -23,7 +23,6 @@ outcome is the only evidence of whether the write was applied:
     └── InvalidFence          Fenced reads only. The lock never granted that token.
 """
 
-from collections.abc import Sequence
 from enum import IntEnum
 from typing import Literal
 
@@ -33,7 +32,6 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.storage.live_row import LiveRow
 from kvstore.storage.record import NonNegativeInt64, Record
-from kvstore.storage.request_log import RequestId
 
 
 class ConditionKind(IntEnum):
@@ -76,42 +74,6 @@ class FencingToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     lock: str
     number: NonNegativeInt64
-
-
-class WriteRequest(msgspec.Struct, frozen=True, gc=False):
-    """A request to put or delete one key."""
-
-    key: bytes
-    value: bytes | None
-    """The new value, or None to delete the key."""
-    content_type: str
-    level: Level
-    needed: int
-    """The number of replicas that must have the write on disk (consistency.quorum_size)."""
-    timeout_s: float
-    condition: Condition = ALWAYS
-    """The condition of the write. Only strong writes may have a condition other than ALWAYS."""
-    ttl_ms: int = 0
-    """The lifetime of the value, counted from when the coordinator starts the write. With 0, the value never expires.
-    """
-    fence: FencingToken | None = None
-    """The fencing token of the lock that protects the write. Only strong writes may have one."""
-    queue_ticket: NonNegativeInt64 = 0
-    """The client's place in the queue for a contended key, as returned by its previous failed compare-and-set. Among
-    competing conditional writes, the client that has been retrying longest goes first.
-    """
-    request_id: RequestId | None = None
-    """Identifies a strong write across retries, so that it is applied at most once (protocol/writes/retries.py)."""
-    is_sole_writer: bool = False
-    """True if no other node is expected to write the key. A coordinator that is a replica of the key then proposes the
-    write itself, instead of forwarding it to the key's primary. If the expectation is wrong, the write is still safe.
-    """
-    above: int = 0
-    """The version of the key that the client's session has seen. The write gets a higher one."""
-
-    def expires_at_ms(self, now_ms: int) -> int:
-        """Return the value's expiry time in Unix milliseconds if the write starts at `now_ms`, or 0 for no expiry."""
-        return now_ms + self.ttl_ms if self.ttl_ms and self.value is not None else 0
 
 
 class ReadRequest(msgspec.Struct, frozen=True, gc=False):
@@ -340,8 +302,6 @@ WriteOutcome = (
     | OverQuota
     | Unknown
 )
-WriteOutcomes = Sequence[tuple[int, WriteOutcome]]
-"""The outcomes of some of the writes in a batch, as (index in the batch, outcome) pairs."""
 ReadOutcome = ReadOk | ReplicasUnavailable | NodeOverloaded | TimedOut
 FencedReadOutcome = ReadOutcome | Conflict | InvalidFence
 ListOutcome = ListOk | ReplicasUnavailable | NodeOverloaded | TimedOut

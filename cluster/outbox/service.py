@@ -21,7 +21,7 @@ from kvstore.cluster.model.operations import (
     OperationResult,
     evaluate,
 )
-from kvstore.cluster.model.outbox import ChangeRequest, OutboxFull, WaitingChange, expiry_of
+from kvstore.cluster.model.outbox import OutboxFull, WaitingChange, expiry_of
 from kvstore.cluster.model.quotas import Growth, growth_of, usage_of
 from kvstore.cluster.model.requests import ReadOk, ReadRequest, ReplicasUnavailable, TimedOut, Unknown
 from kvstore.cluster.outbox.delivery import Delivery
@@ -31,6 +31,7 @@ from kvstore.cluster.protocol.messages.outbox import InspectOutbox, OutboxSummar
 from kvstore.cluster.protocol.messages.replication import Respond
 from kvstore.cluster.quotas.ledger import WAIT_SHARE, Charge, QuotaLedger
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
+from kvstore.cluster.write_path.batch import Writes
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 
@@ -89,9 +90,9 @@ class Outbox:
             self._discard_expired()
         return self.store.is_full
 
-    def begin_change(self, request: ChangeRequest, on_outcome: OnOutcome, charge: Charge | None = None) -> None:
+    def begin_change(self, request: Writes, on_outcome: OnOutcome, charge: Charge | None = None) -> None:
         """Store a change, and pass an OperationResult with this node's estimate, or a failure, to `on_outcome`."""
-        key = request.key
+        key, _ = request.operations[0]
         health = self._services.health
         deadline_s = self._services.context.clock.monotonic_s() + request.timeout_s
         if health.flags and (rejection := self._rejection()) is not None:
@@ -119,7 +120,7 @@ class Outbox:
 
     def _add(
         self,
-        request: ChangeRequest,
+        request: Writes,
         deadline_s: float,
         earlier: KeyOutbox | None,
         on_outcome: OnOutcome,
@@ -127,17 +128,17 @@ class Outbox:
         charge: Charge | None = None,
     ) -> None:
         """Apply a change to the key's estimate, charge its quotas, store it, and respond once it is durable."""
-        key = request.key
+        key, operation = request.operations[0]
         now_ms = self._ballots.now_ms()
         current = found.record if isinstance(found, ReadOk) else None
         outbox = self.store.by_key.get(key) or earlier or KeyOutbox()
         start = outbox.start_from(current)
-        action = request.action
+        action = operation.action
         cluster_ms = self._ballots.cluster_time_ms()
         summary = outbox.summary(start, cluster_ms) if type(action) is AppendAction and outbox.changes else None
         before, omitted_bytes = summary or (self.store.estimate(key, outbox, current, cluster_ms), 0)
-        expiry = expiry_of(request, start, before, outbox.last, now_ms)
-        operation = AtomicOperation(action, ttl_ms=request.ttl_ms, now_ms=now_ms)
+        expiry = expiry_of(operation, start, before, outbox.last, now_ms)
+        operation = replace(operation, now_ms=now_ms)
         limited = self._with_size_limit(key, operation, omitted_bytes)
         version = self._ballots.next_ballot(request.above)
         evaluated = evaluate((limited,), before, version)
@@ -161,7 +162,7 @@ class Outbox:
             or type(action) is not AddAction
             or not self.store.add_to_last(outbox, action.by, expiry, request.above)
         ):
-            stored = self._store_change(request, now_ms, expiry, version, result.size)
+            stored = self._store_change(key, operation, expiry, version, result.size)
             if stored is None:
                 on_outcome(OutboxFull())
                 return
@@ -196,9 +197,7 @@ class Outbox:
     def _lacks_majority(self, key: bytes) -> bool:
         return not has_majority(self._services, self._services.trees.partition_of(key))
 
-    async def _wait_for_quota(
-        self, request: ChangeRequest, growth: Growth, deadline_s: float, on_outcome: OnOutcome
-    ) -> None:
+    async def _wait_for_quota(self, request: Writes, growth: Growth, deadline_s: float, on_outcome: OnOutcome) -> None:
         """Begin a change again once its quotas have admitted it, because the key may have changed by then."""
         verdict = await self._quotas.charge(growth, request.timeout_s * WAIT_SHARE)
         if not isinstance(verdict, Charge):
@@ -214,7 +213,7 @@ class Outbox:
         self.begin_change(replace(request, timeout_s=left_s), report, verdict)
 
     def _store_change(
-        self, request: ChangeRequest, now_ms: int, expiry: tuple[int, bool], version: int, value_bytes: int
+        self, key: bytes, operation: Any, expiry: tuple[int, bool], version: int, value_bytes: int
     ) -> KeyOutbox | None:
         """Store a request as a new waiting change, and return its key's outbox, or None if there is no space."""
         self._ballots.check_durable()  # The bound of the ballots then reaches the disk no later than the change.
@@ -222,12 +221,12 @@ class Outbox:
         change = WaitingChange(
             number=self.store.last_number + 1,
             run=self._run_id,
-            key=request.key,
-            action=request.action,
-            created_ms=now_ms,
+            key=key,
+            action=operation.action,
+            created_ms=operation.now_ms,
             expires_at_ms=expires_at_ms,
             ends_with_key=ends_with_key,
-            ttl_ms=request.ttl_ms,
+            ttl_ms=operation.ttl_ms,
             version=version,
             value_bytes=value_bytes,
         )

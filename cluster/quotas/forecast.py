@@ -15,7 +15,7 @@ from kvstore.cluster.model.operations import (
     AddAction,
     AtomicOperation,
     Evaluated,
-    SetAction,
+    Operations,
     TouchAction,
     evaluate,
     size_after,
@@ -29,7 +29,6 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 
 READS_AT_ONCE = 16
-Operations = Sequence[tuple[bytes, AtomicOperation]]
 
 
 class Stored(NamedTuple):
@@ -125,6 +124,5 @@ def _size_after(writes: Sequence[AtomicOperation], stored: Stored | None) -> int
         if isinstance(evaluated, Evaluated):
             return None if evaluated.record.value is None else len(evaluated.record.value)
     for write in writes:
-        is_delete = type(write.action) is SetAction and write.action.value is None
-        size = None if is_delete else size_after(write.action, size or 0)
+        size = None if write.deletes else size_after(write.action, size or 0)
     return size

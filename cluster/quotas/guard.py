@@ -13,9 +13,9 @@ from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
-from kvstore.cluster.model.operations import AtomicOperation
+from kvstore.cluster.model.operations import AtomicOperation, Operations
 from kvstore.cluster.model.requests import OverQuota, ReplicasUnavailable, WriteOk
-from kvstore.cluster.quotas.forecast import Forecaster, Operations, Stored
+from kvstore.cluster.quotas.forecast import Forecaster, Stored
 from kvstore.cluster.quotas.ledger import WAIT_SHARE, Charge, QuotaLedger
 
 LOOKUP_SHARE = 0.15

@@ -8,7 +8,7 @@ from msgspec import Struct
 from kvstore.cluster.model.coverage import Coverage
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, TxnApplied, TxnOutcome
-from kvstore.cluster.model.operations import AtomicOperation, OperationFailed, SetAction
+from kvstore.cluster.model.operations import AtomicOperation, OperationFailed
 from kvstore.cluster.model.policies import HISTORY_NEEDS_SPACE
 from kvstore.cluster.model.requests import (
     InvalidFence,
@@ -119,8 +119,7 @@ class TransactionRequest(Struct, frozen=True):
 
     @property
     def deleted_keys(self) -> list[bytes]:
-        actions = ((key, operation.action) for key, operation in self.operations)
-        return [key for key, action in actions if isinstance(action, SetAction) and action.value is None]
+        return [key for key, operation in self.operations if operation.deletes]
 
     def outcome(self, number: int, versions: dict[bytes, int], result: TxnApplied | OperationFailed) -> TxnOutcome:
         """Return what attempt `number` stores to commit. The result is kept only if a retry could ask for it."""

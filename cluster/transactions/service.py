@@ -101,14 +101,12 @@ class TransactionService:
             if operation.fence is None:
                 continue
             may_be_retry = request.idempotency_key is not None or operation.request_id is not None
-            left_s = deadline_s - self._now_s()
-            rejection = await self._coordinator.check_fence(operation.fence, key, left_s)
+            rejection = await self._coordinator.check_fence(
+                operation.fence, key, deadline_s - self._now_s(), may_be_retry
+            )
             if isinstance(rejection, Conflict):
-                # A retryable request continues, because an earlier attempt may have been applied. If none was, the
-                # key itself rejects the stale fencing token.
-                if not may_be_retry:
-                    return TxnCompleted(OperationFailed(index, rejection), rejection.replicas)
-            elif rejection is not None:
+                return TxnCompleted(OperationFailed(index, rejection), rejection.replicas)
+            if rejection is not None:
                 return rejection
         return None
 

@@ -12,6 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.cluster.model.changes import Compute
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import Operations
 from kvstore.cluster.protocol.messages.replication import Change
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
@@ -22,6 +24,20 @@ OnOutcomes = Callable[[Sequence[tuple[int, Any]]], None]
 The callback may be called several times, and receives each index exactly once. The outcome is a ChangeOutcome, or a
 ComputeResult for a Compute.
 """
+
+
+class Writes(msgspec.Struct, frozen=True, gc=False):
+    """Puts and deletes of different keys, or one weak change. Conditions, fences and request ids need STRONG."""
+
+    operations: Operations
+    level: Level
+    needed: int
+    timeout_s: float
+    above: int = NONE
+    is_sole_writer: bool = False
+    """True if no other node is expected to write the keys. A coordinator that is their replica then proposes the
+    writes itself, instead of forwarding them to their primary. If the expectation is wrong, they are still safe.
+    """
 
 
 class Witness(msgspec.Struct, frozen=True):

@@ -16,7 +16,6 @@ from kvstore.cluster.model.requests import (
     ReadRequest,
     Unknown,
     WriteOk,
-    WriteRequest,
 )
 from kvstore.server.config.node_config import NodeConfig, load_config
 from kvstore.storage.engine import CorruptState, StorageError
@@ -25,6 +24,7 @@ from tests.disk_faults.processes import Process
 from tests.disk_faults.world import Violation, World, until
 from tests.specification.stores.network import HOST
 from tests.support import commands
+from tests.support.write_requests import WriteRequest
 
 VICTIM, SURVIVOR, LAGGARD = range(3)
 """The victim has the faulty disk. The survivor has every write, and the laggard may have missed the latest ones."""

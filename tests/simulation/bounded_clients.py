@@ -4,7 +4,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from kvstore.cluster.model.consistency import Level, majority
-from kvstore.cluster.model.requests import ReadOk, ReadRequest, Unknown, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import ReadOk, ReadRequest, Unknown, WriteOk
 from kvstore.tools.verify.checkers import bounded_reads
 from kvstore.tools.verify.describe import describe_operation
 from kvstore.tools.verify.history import Invocation, OperationKind
@@ -12,6 +12,7 @@ from tests.simulation.clients import SimulatedClient, text_of
 from tests.simulation.history import Violation
 from tests.simulation.machine import ConnectionBroken
 from tests.support import commands
+from tests.support.write_requests import WriteRequest
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld

@@ -33,8 +33,6 @@ from kvstore.cluster.model.requests import (
     Unknown,
     WriteOk,
     WriteOutcome,
-    WriteOutcomes,
-    WriteRequest,
 )
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.transactions.outcomes import TxnCompleted
@@ -44,6 +42,7 @@ from tests.simulation.loop import WALL_START_MS
 from tests.simulation.machine import CONNECTION_BROKEN, ConnectionBroken, ConnectionRefused
 from tests.support import commands
 from tests.support.uuids import uuid7
+from tests.support.write_requests import WriteOutcomes, WriteRequest
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld

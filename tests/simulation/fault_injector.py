@@ -13,12 +13,12 @@ from kvstore.cluster.membership.directory_state import PEERS
 from kvstore.cluster.membership.remembered_peers import RememberedPeers
 from kvstore.cluster.membership.upgrade_gate import OLDER_PROTOCOL
 from kvstore.cluster.model.consistency import Level, majority
-from kvstore.cluster.model.requests import WriteRequest
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.storage.log_finding import LOG_IN_DOUBT_METADATA
 from tests.simulation.machine import PLENTY_BYTES, RESERVE_BYTES, Machine, NodeProcess
 from tests.support import commands
 from tests.support.memory_engine import MemoryDirectory
+from tests.support.write_requests import WriteRequest
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld

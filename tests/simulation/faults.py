@@ -1460,7 +1460,7 @@ MUTANTS = (
         "command-change-id-forgotten",
         "A node remembers the ids of its weak changes.",
         "A retried increment counts twice.",
-        lambda: [patch.object(ChangeIds, "add", lambda self, name, on_outcome: on_outcome)],
+        lambda: [patch.object(ChangeIds, "run_once", lambda self, command, change_id, write: write(command))],
         replace(_COMMANDS, command_clients=("replays",) * 3),
     ),
     Mutant(

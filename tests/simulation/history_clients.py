@@ -16,7 +16,7 @@ from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.operations import AtomicOperation, GetAction, SetAction
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
-from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Unknown, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Unknown, WriteOk
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from kvstore.tools.verify.history import Invocation, OperationKind, Outcome
@@ -26,6 +26,7 @@ from tests.simulation.history import Violation
 from tests.simulation.loop import WALL_START_MS
 from tests.simulation.machine import CONNECTION_REFUSED, ConnectionBroken
 from tests.support import commands
+from tests.support.write_requests import WriteRequest
 
 PREFIX = "history/"
 KEYS = [f"{PREFIX}{name}" for name in "abc"]

@@ -7,14 +7,14 @@ from typing import Any
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, OperationResult
-from kvstore.cluster.model.outbox import ChangeRequest
-from kvstore.cluster.model.requests import ListOk, ListRequest, ReadOk, ReadRequest, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import ListOk, ListRequest, ReadOk, ReadRequest, WriteOk
 from kvstore.cluster.recovery.state_loss import ALONE_AFTER_S
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
 from tests.simulation.options import SimulationOptions
 from tests.simulation.world import SimulatedWorld
 from tests.support import commands
+from tests.support.write_requests import ChangeRequest, WriteRequest
 
 OPTIONS = SimulationOptions(
     nodes=6, sites=3, clients=0, partitions=16, duration_s=600.0, delay_s=0.03, anti_entropy_interval_s=20.0

@@ -12,7 +12,6 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import WriteRequest
 from kvstore.cluster.protocol.messages.replication import Accept, Accepted, AcceptMany, Unhealthy
 from kvstore.cluster.protocol.messages.watches import ReadChangeLog
 from kvstore.cluster.watching.coverage import SWEEP_S
@@ -24,6 +23,7 @@ from tests.simulation.mirror_store import MirrorStore
 from tests.simulation.options import SimulationOptions
 from tests.simulation.world import Script, SimulatedWorld
 from tests.support import commands
+from tests.support.write_requests import WriteRequest
 
 OPTIONS = SimulationOptions(clients=0, anti_entropy_interval_s=20.0, catches_up=False)
 KEY = "k0"

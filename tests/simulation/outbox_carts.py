@@ -7,7 +7,7 @@ from typing import Any
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation, OperationResult, SetAction
-from kvstore.cluster.model.requests import ListOk, ListRequest, ReadOk, ReadRequest, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import ListOk, ListRequest, ReadOk, ReadRequest, WriteOk
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from tests.simulation import outbox_sessions
 from tests.simulation.clients import SimulatedClient
@@ -15,6 +15,7 @@ from tests.simulation.history import Violation
 from tests.simulation.outbox_clients import change_at
 from tests.simulation.world import SimulatedWorld
 from tests.support import commands
+from tests.support.write_requests import WriteRequest
 
 OPTIONS = replace(outbox_sessions.OPTIONS, partitions=4, delay_s=0.01)
 CLIENTS = 3

@@ -13,7 +13,6 @@ from kvstore.cluster.membership.steps import Replace
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.intents import intent_of, visible_record
 from kvstore.cluster.model.operations import AddAction, AppendAction, OperationResult
-from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import ReadOk, ReadRequest, Unknown
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.runtime.tasks import poll_until
@@ -22,6 +21,7 @@ from tests.simulation.history import Violation
 from tests.simulation.machine import ConnectionBroken
 from tests.simulation.operators import Operator
 from tests.support import commands
+from tests.support.write_requests import ChangeRequest
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld

@@ -6,13 +6,13 @@ from itertools import count
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import intent_of
 from kvstore.cluster.model.operations import AddAction
-from kvstore.cluster.model.requests import WriteRequest
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
 from tests.simulation.options import SimulationOptions
 from tests.simulation.outbox_clients import change_at
 from tests.simulation.world import SimulatedWorld
 from tests.support import commands
+from tests.support.write_requests import WriteRequest
 
 OPTIONS = SimulationOptions(
     clients=0, partitions=16, duration_s=600.0, delay_s=0.03, anti_entropy_interval_s=20.0, sweep_every_s=5.0

@@ -13,13 +13,14 @@ from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.locks.outcomes import LockGranted, LockReleased
 from kvstore.cluster.model.locks.state import LockRequest
 from kvstore.cluster.model.operations import AddAction, AtomicOperation, SetAction
-from kvstore.cluster.model.requests import ListOk, ListRequest, ReadOk, ReadRequest, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import ListOk, ListRequest, ReadOk, ReadRequest, WriteOk
 from kvstore.cluster.protocol.messages.replication import Prepare
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
 from tests.simulation.lock_clients import ClientConnection
 from tests.support import commands
+from tests.support.write_requests import WriteRequest
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld

@@ -25,7 +25,6 @@ from kvstore.cluster.model.requests import (
     ReadRequest,
     Unknown,
     WriteOk,
-    WriteRequest,
 )
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from kvstore.storage.live_row import LiveRow
@@ -38,6 +37,7 @@ from tests.simulation.machine import ConnectionBroken
 from tests.simulation.transaction_clients import NOT_APPLIED
 from tests.support import commands
 from tests.support.snapshot_listings import snapshot_page
+from tests.support.write_requests import WriteRequest
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AppendAction
-from kvstore.cluster.model.requests import ListRequest, ReplicasUnavailable, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import ListRequest, ReplicasUnavailable, WriteOk
 from kvstore.cluster.recovery.state_loss import ALONE_AFTER_S
 from tests.simulation import outbox_carts
 from tests.simulation.runner import run_seed
@@ -18,6 +18,7 @@ from tests.simulation.test_sites import HERE, LOCAL_S, Site, at_sites
 from tests.support import commands
 from tests.support.snapshot_listings import snapshot_page
 from tests.support.tiers import quick_first
+from tests.support.write_requests import WriteRequest
 
 
 async def cut_off(site: Site) -> None:

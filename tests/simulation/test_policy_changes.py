@@ -11,7 +11,7 @@ from kvstore.cluster.history.policies import NotInForce
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, AtomicOperation, SetAction
 from kvstore.cluster.model.policies import POLICIES_KEY, Policy
-from kvstore.cluster.model.requests import OverQuota, PolicyViolation, ReplicasUnavailable, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import OverQuota, PolicyViolation, ReplicasUnavailable, WriteOk
 from kvstore.cluster.protocol.messages.snapshots import HoldWrites
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.storage.ranges import KeyRange
@@ -20,6 +20,7 @@ from tests.simulation.test_quotas import set_policy
 from tests.simulation.test_sites import Site, at_sites
 from tests.support import commands
 from tests.support.tiers import extended, quick_first
+from tests.support.write_requests import WriteRequest
 
 
 async def increment_in_transaction(site: Site, number: int) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.cluster.membership.steps import Join
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ReadRequest, WriteRequest
+from kvstore.cluster.model.requests import ReadRequest
 from kvstore.cluster.protocol.messages.replication import Accept, Prepare, Unhealthy
 from kvstore.cluster.replica.replica import Replica
 from kvstore.storage.ballot import NONE
@@ -17,6 +17,7 @@ from tests.simulation.operators import Operator
 from tests.simulation.runner import run_seed
 from tests.simulation.scenarios import ONE_SPARE, WITHIN_S
 from tests.support import commands
+from tests.support.write_requests import WriteRequest
 
 OPTIONS = replace(ONE_SPARE, anti_entropy_interval_s=100.0, duration_s=600.0)
 KEYS = [b"moved/%d" % number for number in range(24)]

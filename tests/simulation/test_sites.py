@@ -22,7 +22,6 @@ from kvstore.cluster.model.requests import (
     ReadRequest,
     ReplicasUnavailable,
     WriteOk,
-    WriteRequest,
 )
 from kvstore.cluster.recovery.state_loss import ALONE_AFTER_S
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
@@ -35,6 +34,7 @@ from tests.simulation.world import SimulatedWorld
 from tests.support import commands
 from tests.support.snapshot_listings import snapshot_page
 from tests.support.tiers import quick_first
+from tests.support.write_requests import WriteRequest
 
 SITES = SimulationOptions(
     clients=0, partitions=16, duration_s=600.0, delay_s=0.03, commit_s=0.001, anti_entropy_interval_s=20.0

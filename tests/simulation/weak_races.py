@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.intents import intent_of
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation, SetAction, TouchAction
-from kvstore.cluster.model.requests import Condition, ConditionKind, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import Condition, ConditionKind, WriteOk
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import ClientOperation, Violation
 from tests.support import commands
+from tests.support.write_requests import WriteRequest
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld

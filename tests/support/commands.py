@@ -4,10 +4,10 @@ from kvstore.cluster.commands import batches
 from kvstore.cluster.commands.command import Command, Kind, Refused, RetryKey, Submitter
 from kvstore.cluster.commands.retries.refusals import Reason, RetryRefused
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import AtomicOperation, SetAction
-from kvstore.cluster.model.outbox import ChangeRequest
-from kvstore.cluster.model.requests import Unknown, WriteRequest
+from kvstore.cluster.model.operations import SetAction
+from kvstore.cluster.model.requests import Unknown
 from kvstore.cluster.runtime.tasks import await_callback
+from tests.support.write_requests import ChangeRequest, WriteRequest
 
 
 class Fingerprinted(Submitter, frozen=True):
@@ -21,14 +21,10 @@ class Fingerprinted(Submitter, frozen=True):
 
 def command_of(request, author=None):
     """Return the command for a WriteRequest, a ChangeRequest or a TransactionRequest."""
-    if isinstance(request, ChangeRequest):
-        operations = [(request.key, AtomicOperation(request.action, ttl_ms=request.ttl_ms))]
-        return Command(Kind.OPERATION, operations, request.level, 1, request.timeout_s, above=request.above)
-    if isinstance(request, WriteRequest):
-        fields = request.condition, None, request.fence, request.ttl_ms, request.queue_ticket, 0, request.request_id
-        operations = [(request.key, AtomicOperation(SetAction(request.value, request.content_type), *fields))]
+    if isinstance(request, ChangeRequest | WriteRequest):
+        kind = Kind.WRITE if isinstance(request, WriteRequest) else Kind.OPERATION
         options = request.level, request.needed, request.timeout_s, author
-        return Command(Kind.WRITE, operations, *options, above=request.above)
+        return Command(kind, [(request.key, request.operation)], *options, above=request.above)
     command = Command(Kind.TRANSACTION, request.operations, Level.STRONG, request.needed, request.timeout_s, author)
     command.sizes = request.stored_sizes
     if (key := request.idempotency_key) is not None:

@@ -30,8 +30,6 @@ from kvstore.cluster.model.requests import (
     ListRequest,
     ReadRequest,
     WriteOutcome,
-    WriteOutcomes,
-    WriteRequest,
 )
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.messages.replication import (
@@ -59,6 +57,7 @@ from kvstore.storage.record import Record
 from tests.support import commands
 from tests.support.memory_engine import MemoryDirectory, MemoryEngine
 from tests.support.virtual_time import VirtualClock
+from tests.support.write_requests import WriteOutcomes, WriteRequest
 
 PARTITIONS = 8
 ANTI_ENTROPY_OFF_S = 1e9

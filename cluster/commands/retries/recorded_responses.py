@@ -23,9 +23,9 @@ from kvstore.cluster.commands.node_access import NodeAccess
 from kvstore.cluster.commands.retries import records
 from kvstore.cluster.commands.retries.refusals import Reason, RetryRefused
 from kvstore.cluster.model import requests
-from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS, TXN_RECORD_TYPE
 from kvstore.cluster.model.keys import REGISTER_PREFIX
+from kvstore.cluster.model.operations import AtomicOperation, SetAction
 from kvstore.cluster.model.requests import IF_ABSENT
 from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
 
@@ -217,8 +217,6 @@ class _Run:
 
     async def _write(self, entry: _ResponseRecord | None, condition: requests.Condition) -> Any:
         """Write the idempotency record, or delete it if `entry` is None. Return the outcome of that write."""
-        value = None if entry is None else msgpack.encode(entry)
-        content_type = "" if entry is None else TXN_RECORD_TYPE
-        options = Level.STRONG, self._node.majority, self._command.timeout_s, condition, OUTCOME_RETENTION_MS
-        write = requests.WriteRequest(self.key, value, content_type, *options, is_sole_writer=self._is_sole_writer)
-        return await self._node.write(write)
+        action = SetAction(None) if entry is None else SetAction(msgpack.encode(entry), TXN_RECORD_TYPE)
+        put = AtomicOperation(action, condition, ttl_ms=OUTCOME_RETENTION_MS)
+        return await self._node.write(self.key, put, self._command.timeout_s, is_sole_writer=self._is_sole_writer)

@@ -4,7 +4,7 @@ The id of a record is a hash of the key and the token's secret. Every release co
 authentication off, but no node can compute it for an earlier secret. So the first attempt also stores a *record
 pointer* under the key and the token's name. It holds the id of the record, which all later attempts then use.
 
-A write with a generated key needs no pointer, because its retry with another secret is refused.
+A key with `idempotency=auto` needs no pointer, because its retry with another secret is refused.
 """
 
 import asyncio
@@ -23,6 +23,7 @@ from kvstore.cluster.model import requests
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
 from kvstore.cluster.model.keys import REGISTER_PREFIX
+from kvstore.cluster.model.operations import AtomicOperation, SetAction
 from kvstore.cluster.model.requests import IF_ABSENT
 from kvstore.cluster.transactions.outcomes import RECORD_NEEDS_SPACE, TxnIdempotencyKey
 
@@ -48,10 +49,10 @@ def _names(command: Command) -> tuple[TxnIdempotencyKey, bytes | None]:
     if key.has_other_secret:
         raise RetryRefused(Reason.OTHER_SECRET)
     # Use the token's secret, not its name, so that a node with authentication still off computes the same key.
-    name = msgpack.encode((key.text, command.submitter.secret()))
+    name = msgpack.encode((key.text, secret := command.submitter.secret(key)))
     own = TxnIdempotencyKey(name, fingerprint, key.is_generated, fingerprint, key.ballot_ms)
     token = command.author and command.author.token
-    return own, pointer_key(token, key.text) if token and key.mode != "auto" and not key.is_request_id else None
+    return own, pointer_key(token, key.text) if token and secret and key.mode != "auto" else None
 
 
 def refuse_weak_automatic_key(command: Command) -> None:
@@ -92,8 +93,8 @@ async def _point(node: NodeAccess, command: Command, key: bytes, own: TxnIdempot
     record_id, condition, majority = own.record_id, IF_ABSENT, node.majority
     outcome: Any = None
     while (left_s := command.deadline_s - asyncio.get_running_loop().time()) > 0:
-        write = requests.WriteRequest(key, record_id, "", Level.STRONG, majority, left_s, condition, POINTER_TTL_MS)
-        if isinstance(outcome := await node.write(write), requests.WriteOk):
+        put = AtomicOperation(SetAction(record_id), condition, ttl_ms=POINTER_TTL_MS)
+        if isinstance(outcome := await node.write(key, put, left_s), requests.WriteOk):
             return record_id
         if not isinstance(outcome, requests.Conflict):
             break

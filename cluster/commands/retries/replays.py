@@ -100,8 +100,7 @@ class Replays:
                 raise RetryRefused(Reason.SESSION_UNREAD)
             record_read(session, key, found)
 
-        if shown:
-            await for_each_concurrently(shown, read, min(len(shown), READS_AT_ONCE))
+        await for_each_concurrently(shown, read, READS_AT_ONCE)
 
     async def _replicate(self, command: Command, weak_versions: Mapping[bytes, int]) -> tuple[str, ...]:
         """Copy keys to as many replicas as the command needs, and return the replicas of one of them.

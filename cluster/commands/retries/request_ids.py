@@ -30,6 +30,7 @@ from kvstore.cluster.transactions.outcomes import (
     TxnIdempotencyKey,
     TxnKeyReused,
 )
+from kvstore.cluster.write_path.batch import RunningWrites
 from kvstore.storage.request_log import RequestId
 
 TRANSITION_MS = 60_000
@@ -38,7 +39,10 @@ type Transact = Callable[[TransactionRequest], Awaitable[TransactionOutcome]]
 
 
 class RequestIds:
-    def __init__(self, services: NodeServices, coordinator: Coordinator, policies: Policies) -> None:
+    def __init__(
+        self, services: NodeServices, coordinator: Coordinator, policies: Policies, transact: Transact
+    ) -> None:
+        self._transact = transact
         self._services = services
         self._coordinator = coordinator
         self._policies = policies
@@ -51,16 +55,17 @@ class RequestIds:
             for prefix, changed_ms in self._policies.table.changed_ms.items()
         )
 
-    async def transact(self, request: TransactionRequest, transact: Transact) -> TransactionOutcome:
+    async def transact(self, request: TransactionRequest) -> TransactionOutcome:
         key, operation = request.operations[0]
         if operation.request_id is None or not (request.history or self.is_in_transition(key, operation.request_id)):
-            return await transact(request)
-        with self._coordinator.tracking_delayed(request.operations):
-            return await self._transact_once(request, operation.request_id, transact)
+            return await self._transact(request)
+        self._coordinator.delayed.add(delayed := RunningWrites(request.operations, 1))
+        try:
+            return await self._transact_once(request, operation.request_id)
+        finally:
+            self._coordinator.delayed.discard(delayed)
 
-    async def _transact_once(
-        self, request: TransactionRequest, request_id: RequestId, transact: Transact
-    ) -> TransactionOutcome:
+    async def _transact_once(self, request: TransactionRequest, request_id: RequestId) -> TransactionOutcome:
         """Run a single write as a transaction, whose record recognises retries in place of the key's request log."""
         ((key, operation),) = request.operations
         if is_forgotten(age_ms(self._services, request_id.created_ms)):
@@ -81,7 +86,7 @@ class RequestIds:
                 return Unknown(request.needed, 0, (), None, is_id_reused=status is retries.RequestStatus.REUSED)
         idempotency_key = idempotency_key_of(key, request_id)
         operations = [(key, replace(operation, request_id=None))]
-        outcome = await transact(replace(request, operations=operations, idempotency_key=idempotency_key))
+        outcome = await self._transact(replace(request, operations=operations, idempotency_key=idempotency_key))
         return Unknown(request.needed, 0, (), None, is_id_reused=True) if isinstance(outcome, TxnKeyReused) else outcome
 
 

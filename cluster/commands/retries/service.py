@@ -2,10 +2,9 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
-from kvstore.cluster.commands.command import Command, Kind, OnOutcome, Refused
+from kvstore.cluster.commands.command import Command, Kind, Refused
 from kvstore.cluster.commands.node_access import NodeAccess
 from kvstore.cluster.commands.retries import key_age, records
 from kvstore.cluster.commands.retries.change_ids import ChangeIds
@@ -89,12 +88,10 @@ class Retries:
         if command.fingerprint is not None:
             command.idempotency_key = await records.claim_key(self._node, command)
 
-    async def run_once(
-        self, command: Command, write: Callable[[Command], Awaitable[Any]], begin: Callable[[Command, OnOutcome], None]
-    ) -> Any:
-        """Return the outcome of an earlier attempt, or else that of `write`. `begin` is its form with a callback."""
+    async def run_once(self, command: Command, write: Callable[[Command], Awaitable[Any]]) -> Any:
+        """Return the outcome of an earlier attempt, or else that of `write`."""
         if command.change_id is not None and command.is_weak_change:
-            return await self.change_ids.run_once(command, partial(begin, command))
+            return await self.change_ids.run_once(command, command.change_id, write)
         outcome = None
         if self._is_likely_retry(command):
             with suppress(NoRecord, RecordUnreadable):

@@ -199,7 +199,7 @@ class ReplicaComparer:
             if isinstance(reply, LeavesCompared):
                 differing[partition] = set(reply.leaves).intersection(trees.leaves_of(partition))
 
-        await for_each_concurrently(partitions, compare, min(len(partitions), CONCURRENT_PARTITIONS))
+        await for_each_concurrently(partitions, compare, CONCURRENT_PARTITIONS)
         return differing
 
     async def _compare_leaves(self, session: PeerSession, partition: int) -> PeerResult:

@@ -10,7 +10,7 @@ The first field must not stay empty, because a node treats transactions with equ
 
 from collections.abc import Iterable, Sequence
 from hashlib import blake2b
-from typing import NamedTuple, assert_never
+from typing import assert_never
 
 from msgspec import UNSET, msgpack
 
@@ -45,17 +45,6 @@ The date is always None in a request, but stored fingerprints include its positi
 """
 
 
-class HttpRequest(NamedTuple):
-    """The parts of a batch, prefix delete, lock, election or vote request that are hashed to recognise a retry."""
-
-    method: str
-    path: str
-    lock_token: str | None
-    page: tuple[str, str, int, bool] | None
-    """The parameters `prefix`, `after`, `limit` and `all` of a prefix delete."""
-    body: bytes
-
-
 def fingerprint(kind: str, *parts: object) -> bytes:
     """Hash a request. Each part must be None, a boolean, a number, text, bytes, or a sequence of such values."""
     return bytes([VERSION]) + blake2b(msgpack.encode((kind, parts)), digest_size=16).digest()
@@ -87,9 +76,8 @@ def prefix_delete_fingerprint(prefix: bytes, after: bytes | None) -> bytes:
     return fingerprint("delete-prefix", prefix, after)
 
 
-def http_request_fingerprint(request: HttpRequest) -> bytes:
+def http_request_fingerprint(method: str, path: str, lock_token: str | None, page: object, body: bytes) -> bytes:
     """Return the hash that identifies a retry of a cluster's batch, prefix delete, lock, election or vote call."""
-    method, path, lock_token, page, body = request
     return fingerprint("http", method, ascii(path), ascii(lock_token), page, body)
 
 

@@ -11,16 +11,9 @@ from kvstore.storage.request_log import RequestId
 
 PREFIX = f"{GENERATED_KEY_PREFIX}id-"
 LOGGED = "logged"
-"""The value of the `idempotency` query parameter when the Idempotency-Key header holds a client-generated request id.
-
-A node too old for request ids rejects this value. Such a node would otherwise take the id for an unused idempotency
-key, and apply a retried write again.
-"""
+"""The value of the `idempotency` query parameter when the Idempotency-Key header holds a generated request id."""
 CLUSTER_TIME = "KV-Time"
-"""The response header with the node's clock in Unix milliseconds.
-
-Nodes send the header only once all members support request ids, the generated ids that make a write safe to retry.
-"""
+"""The response header with the node's clock in Unix milliseconds, from which a client dates its request ids."""
 REQUEST_ID_NAMES = {"put": "set", "delete": "set", "incr": "add"}
 """The operations that have another name in the checksum of a request id. Replicas store it, so never change them."""
 _FIELDS = re.compile(re.escape(PREFIX) + "-".join(["([0-9a-f]{1,15})"] * 4))

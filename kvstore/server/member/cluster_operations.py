@@ -47,9 +47,6 @@ class _NotServing:
     def unavailable(self, needed: int) -> ReplicasUnavailable:
         return ReplicasUnavailable(needed, 0, (), self._state.not_serving_reason() or "")
 
-    async def find(self, versions: frozenset[int], timeout_s: float) -> ReplicasUnavailable:
-        return self.unavailable(1)
-
     async def page(self, request: ListRequest) -> ReplicasUnavailable:
         return self.unavailable(request.needed)
 
@@ -70,8 +67,8 @@ class ClusterOperations:
     call does not undo the messages that it has sent. The caller must have validated the consistency level, the quorum
     size, and the sizes of keys and values.
 
-    Writes go through `pipeline`. The attributes `list`, `deliveries` and `sizes` change with the node's membership, so
-    do not keep their values. Locks and votes use cluster/locks/service.py.
+    Writes go through `pipeline`. The attributes `list` and `sizes` change with the node's membership, so do not
+    keep their values. Locks and votes use cluster/locks/service.py.
     """
 
     def __init__(self, config: NodeConfig, state: MembershipState, cluster: ClusterNode) -> None:
@@ -94,7 +91,6 @@ class ClusterOperations:
     def _choose_target(self) -> None:
         self.pipeline.node.refusal = None if self._state.is_serving else self._not_serving.unavailable
         self.list = self._cluster.listings.page if self._state.is_serving else self._not_serving.page
-        self.deliveries = self._cluster.outbox.progress if self._state.is_serving else self._not_serving
         self.sizes = self._cluster.sizes if self._state.is_serving else self._not_serving
 
     def for_snapshots(self) -> ClusterNode:

@@ -8,7 +8,6 @@ from msgspec import msgpack
 
 from kvstore import Delete, Fence, Get, OutcomeUnknown, Put
 from kvstore.api.idempotency import fingerprints
-from kvstore.api.idempotency.fingerprints import HttpRequest
 from kvstore.cluster.model.intents import TxnApplied, TxnOutcome
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, SetAction, TouchAction
 from kvstore.cluster.model.requests import Condition, ConditionKind
@@ -50,7 +49,7 @@ def test_version_1_fingerprints_do_not_change():
         fingerprints.atomic_write_fingerprint(operations, (frozenset({9, 1}), 3, "*")),
         fingerprints.batch_fingerprint([Put("k", b"v", None, ttl=1.5), Get("k", Fence("l", 1)), Delete("k")]),
         fingerprints.prefix_delete_fingerprint(b"p", b"a"),
-        fingerprints.http_request_fingerprint(HttpRequest("DELETE", "/v1/kv", None, ("p", "", 0, False), b"")),
+        fingerprints.http_request_fingerprint("DELETE", "/v1/kv", None, ("p", "", 0, False), b""),
     ]
     assert [fingerprint.hex() for fingerprint in found] == [
         "01474ceb795521ab46d1d1d080ce9496a7",

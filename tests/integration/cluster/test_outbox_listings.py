@@ -6,16 +6,16 @@ import pytest
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, OperationResult
-from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import ListOk, ListRequest
 from loadtests.bench.work.counters import Work, count_bytecodes
 from tests.support.in_process_cluster import Node, form_cluster
+from tests.support.write_requests import ChangeRequest, writes_of
 
 
 async def leave_waiting(node: Node, *keys: bytes) -> None:
     for key in keys:
         accepted = asyncio.get_running_loop().create_future()
-        node.outbox.begin_change(ChangeRequest(key, AddAction(), 0, Level.WEAK, 5), accepted.set_result)
+        node.outbox.begin_change(writes_of(ChangeRequest(key, AddAction(), 0, Level.WEAK, 5)), accepted.set_result)
         assert isinstance(await accepted, OperationResult)
 
 

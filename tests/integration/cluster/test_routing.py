@@ -4,9 +4,10 @@ import gc
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.policies import Policy
-from kvstore.cluster.model.requests import ReadRequest, WriteRequest
+from kvstore.cluster.model.requests import ReadRequest
 from tests.support import commands
 from tests.support.in_process_cluster import form_cluster
+from tests.support.write_requests import WriteRequest
 
 
 async def test_shutdown_before_a_request_starts_leaves_no_coroutine_unawaited(recwarn):

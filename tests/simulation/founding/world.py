@@ -13,12 +13,12 @@ import structlog
 
 from kvstore.cluster.membership.steps import Join
 from kvstore.cluster.model.consistency import Level, majority
-from kvstore.cluster.model.requests import WriteRequest
 from kvstore.cluster.rebalancing.outcomes import ChangeRefused
 from tests.simulation.founding.hosts import Host
 from tests.simulation.founding.sockets import SocketLoop
 from tests.simulation.loop import current_lifetime
 from tests.support import commands
+from tests.support.write_requests import WriteRequest
 
 CHECK_EVERY_S = 0.01
 PATIENCE_S = 40.0

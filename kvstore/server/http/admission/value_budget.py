@@ -17,9 +17,8 @@ from typing import Protocol, cast
 from kvstore.api import limits
 from kvstore.api.operations import returns_stored_value
 from kvstore.api.rules.size_limits import bytes_sent, check_transaction
-from kvstore.cluster.commands.command import Operations
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
-from kvstore.cluster.model.operations import OperationFailed
+from kvstore.cluster.model.operations import OperationFailed, Operations
 from kvstore.cluster.model.requests import ReadOk
 from kvstore.cluster.runtime.byte_pool import BytePool, Reservation
 from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey

@@ -6,7 +6,7 @@ its results. A query is form-encoded, so `+` means a space there, unlike in a pa
 """
 
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -153,33 +153,14 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
 class QueryParser:
     """Parses and validates the query string of one route, and caches the results."""
 
-    def __init__(
-        self,
-        description: str,
-        names: tuple[str, ...],
-        default_level: Level,
-        *,
-        required: str = "",
-        integers: Collection[str] = (),
-        **defaults: Any,
-    ) -> None:
-        """Create the parser of a route.
-
-        Args:
-            description: Names the kind of request in error messages, such as "a read".
-            names: The parameters that the route accepts.
-            default_level: The consistency level if the query has none.
-            required: The name of a parameter that must be present, if there is one.
-            integers: The parameters that are integer fields of an atomic operation.
-            **defaults: Default values of QueryParams fields that differ for this route.
-        """
-        self._description = description
-        self._names = names
-        self._required = required
-        self._integers = integers
-        self.default_level = default_level
-        self._defaults = defaults
-        self.has_level = "consistency" in names
+    def __init__(self, route: str, node_level: Level) -> None:
+        """`route` is a name in options.toml, and `node_level` is the node's default consistency level."""
+        self._route = route
+        self._options = options_of(route)
+        self._required = next((name for name, usage in self._options.items() if usage.required), "")
+        self._integers = [name for name in self._options if OPTIONS[name].field == "integers"]
+        self.default_level = Level.STRONG if route in _STRONG_BY_DEFAULT else node_level
+        self.has_level = "consistency" in self._options
         self._cache: dict[str | tuple[str, PolicyDefaults], QueryParams] = {}
         self._n = 0
 
@@ -211,13 +192,13 @@ class QueryParser:
     def _parse(self, query: str, n: int, policy: PolicyDefaults | None) -> QueryParams:
         fields = _split(query)
         for name in fields:
-            if name not in self._names:
-                known = ", ".join(self._names) if self._names else "no parameters"
+            if name not in self._options:
+                noun, known = ROUTE_NOUNS[self._route], ", ".join(self._options) or "no parameters"
                 raise invalid_parameter(
-                    _printable_name(name), f"{self._description} does not accept this parameter; it accepts: {known}"
+                    _printable_name(name), f"{noun} does not accept this parameter; it accepts: {known}"
                 )
         if self._required and self._required not in fields:
-            raise invalid_parameter(self._required, f"{self._description} requires this parameter")
+            raise invalid_parameter(self._required, f"{ROUTE_NOUNS[self._route]} requires this parameter")
         if self._required == "ttl" and fields["ttl"] == NEVER:
             del fields["ttl"]
         values = {name: _PARSERS[OPTIONS[name].parser](name, text) for name, text in fields.items()}
@@ -241,7 +222,7 @@ class QueryParser:
             writes = writes if "w" in fields else adjusted_quorum_size(level, n, policy.w)
             values |= {"follows_policy": True, "named": frozenset(fields.keys() & {"consistency", "r", "w"})}
         renamed = {_FIELDS.get(name, name.replace("-", "_")): value for name, value in values.items()}
-        return QueryParams(level, reads, writes, **self._defaults | renamed)
+        return QueryParams(level, reads, writes, **_ROUTE_DEFAULTS.get(self._route, {}) | renamed)
 
 
 _FIELDS = {name: option.field for name, option in OPTIONS.items() if option.field}
@@ -258,15 +239,7 @@ _STRONG_BY_DEFAULT = ("txn", *(spec.name for spec in ATOMIC))
 
 def query_parsers(level: Level) -> Mapping[str, QueryParser]:
     """Return the query parsers of all routes by name. `level` is the node's default consistency level."""
-    return {route: _parser_of(route, Level.STRONG if route in _STRONG_BY_DEFAULT else level) for route in ROUTE_NOUNS}
-
-
-def _parser_of(route: str, level: Level) -> QueryParser:
-    options = options_of(route)
-    required = next((name for name, usage in options.items() if usage.required), "")
-    integers = [name for name in options if OPTIONS[name].field == "integers"]
-    defaults = _ROUTE_DEFAULTS.get(route, {})
-    return QueryParser(ROUTE_NOUNS[route], tuple(options), level, required=required, integers=integers, **defaults)
+    return {route: QueryParser(route, level) for route in ROUTE_NOUNS}
 
 
 def _split(query: str) -> dict[str, str]:

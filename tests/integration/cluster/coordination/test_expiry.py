@@ -12,7 +12,6 @@ import pytest_asyncio
 from kvstore.cluster.model.changes import ReadBack
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, AppendAction, OperationResult
-from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
@@ -21,7 +20,6 @@ from kvstore.cluster.model.requests import (
     ReadOk,
     ReplicasUnavailable,
     WriteOk,
-    WriteRequest,
 )
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.replication import (
@@ -37,6 +35,7 @@ from kvstore.storage.record import Record
 from tests.support import commands
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until
 from tests.support.tiers import quick_first
+from tests.support.write_requests import ChangeRequest, WriteRequest, writes_of
 
 pytestmark = pytest.mark.usefixtures("slow_background_checks")
 
@@ -427,7 +426,9 @@ async def test_restarted_node_drops_no_waiting_change_before_it_has_compared_its
     cluster = await form_cluster()
     cluster.network.cut_off(0)
     accepted = asyncio.get_running_loop().create_future()
-    cluster.nodes[0].outbox.begin_change(ChangeRequest(b"key", AddAction(), 60_000, Level.WEAK, 5), accepted.set_result)
+    cluster.nodes[0].outbox.begin_change(
+        writes_of(ChangeRequest(b"key", AddAction(), 60_000, Level.WEAK, 5)), accepted.set_result
+    )
     assert isinstance(await accepted, OperationResult)
     directory = await cluster.kill(0)
     cluster.network.heal()
@@ -454,7 +455,7 @@ async def test_node_that_restarts_alone_discards_a_change_only_after_running_for
         for _ in range(2):  # The last change is never discarded.
             accepted = asyncio.get_running_loop().create_future()
             request = ChangeRequest(b"key", AppendAction(b"x", "", 100), 60_000, Level.WEAK, 5)
-            cluster.nodes[0].outbox.begin_change(request, accepted.set_result)
+            cluster.nodes[0].outbox.begin_change(writes_of(request), accepted.set_result)
             assert isinstance(await accepted, OperationResult)
 
     if appends_first:

@@ -25,7 +25,6 @@ from kvstore.cluster.model.requests import (
     ReplicasUnavailable,
     WriteOk,
     WriteOutcome,
-    WriteRequest,
 )
 from kvstore.cluster.protocol.messages.replication import Accept, Prepare, ReadRecord
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
@@ -38,6 +37,7 @@ from tests.integration.cluster.request_helpers import store_granted_fences
 from tests.support import commands
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until
 from tests.support.tiers import quick_first
+from tests.support.write_requests import WriteRequest
 
 INTERVAL_S = 1.0
 PURGE_WAIT_S = PURGE_AFTER_S + 4 * PASS_INTERVAL_S

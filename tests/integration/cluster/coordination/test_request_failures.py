@@ -22,7 +22,6 @@ from kvstore.cluster.model.requests import (
     TimedOut,
     Unknown,
     WriteOk,
-    WriteRequest,
 )
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, DigestRead, Prepare, PrepareMany
 from kvstore.storage.ballot import NONE, ballot_of
@@ -37,6 +36,7 @@ from tests.support.in_process_cluster import (
     until,
 )
 from tests.support.message_recorder import batched_accepts, record_requests
+from tests.support.write_requests import WriteRequest
 
 COUNT = 12
 FAULTS = [Delivery.UNSENT, Delivery.LOST, Delivery.SILENT, Delivery.REPLY_LOST]

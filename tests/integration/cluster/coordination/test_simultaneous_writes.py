@@ -10,13 +10,14 @@ from kvstore.cluster.coordination.forwarding.forwarder import BATCHED_VALUE_BYTE
 from kvstore.cluster.coordination.forwarding.primary_handoff import REDIRECT_S
 from kvstore.cluster.coordination.writing.fast_path_rules import QUIET_PERIOD_S
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Unknown, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.replication import Forward, ForwardBatches
 from kvstore.storage.request_log import RequestId
 from tests.integration.cluster.coordination.test_gathering import Writer
 from tests.integration.cluster.request_helpers import reject_as_overloaded
 from tests.support import commands
 from tests.support.in_process_cluster import ROUND_TRIP_S, Delivery, form_cluster
+from tests.support.write_requests import WriteRequest
 
 
 class Client(Writer):

@@ -10,10 +10,11 @@ from kvstore.cluster.model.history import HISTORY_PREFIX, VALUE_PREFIX, History
 from kvstore.cluster.model.intents import CommitOrAbort
 from kvstore.cluster.model.locks.register import MayBeChanged
 from kvstore.cluster.model.policies import Policy
-from kvstore.cluster.model.requests import ListRequest, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import ListRequest, WriteOk
 from tests.integration.cluster.transactions.test_transaction_rounds import hold_back
 from tests.support import commands
 from tests.support.in_process_cluster import Cluster, Node, form_cluster, until
+from tests.support.write_requests import WriteRequest
 
 KEY = b"config/key"
 
@@ -122,7 +123,7 @@ async def test_erasure_that_loses_its_quorum_halfway_has_an_unknown_outcome(meth
     node = cluster.nodes[0]
     coordinator_write = node.coordinator.write
 
-    async def write_and_lose_quorum(request: WriteRequest):
+    async def write_and_lose_quorum(request):
         outcome = await coordinator_write(request)
         cluster.network.cut_off(1)
         cluster.network.cut_off(2)

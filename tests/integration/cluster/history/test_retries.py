@@ -5,13 +5,14 @@ from msgspec.structs import replace
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.policies import Policy
-from kvstore.cluster.model.requests import Unknown, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import Unknown, WriteOk
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from kvstore.storage.request_log import RequestId
 from tests.support import commands
 from tests.support.in_process_cluster import Delivery, form_cluster
+from tests.support.write_requests import WriteRequest, writes_of
 
 KEY = b"config/key"
 
@@ -22,7 +23,7 @@ async def test_retry_across_a_change_of_policy_is_not_applied_again(is_result_lo
     node = cluster.nodes[0]
     request_id = RequestId(1, 1, node.ballots.now_ms(), 0)
     request = WriteRequest(KEY, b"first", "", Level.STRONG, 2, 5.0, request_id=request_id)
-    first = await node.coordinator.write(request)
+    first = await node.coordinator.write(writes_of(request))
     if is_result_lost:  # A put that skips the prepare keeps the key's request ids, but not their results.
         ballot = node.ballots.next_ballot(above=max(other.ballots.highest for other in cluster.nodes))
         for node_id in range(3):
@@ -50,7 +51,7 @@ async def test_retry_across_a_change_of_policy_fails_until_it_reaches_its_higher
     request = WriteRequest(
         KEY, b"first", "", Level.STRONG, 2, 5.0, request_id=RequestId(1, 1, node.ballots.now_ms(), 0)
     )
-    first = await node.coordinator.write(request)
+    first = await node.coordinator.write(writes_of(request))
     await node.policies.change(b"config/", Policy(keep_versions=5), 5.0)
     assert await node.policies.announce(5.0) == ()
 

@@ -17,14 +17,7 @@ from kvstore.cluster.model.locks.state import (
     encode,
     lock_key,
 )
-from kvstore.cluster.model.requests import (
-    Conflict,
-    FencingToken,
-    InvalidFence,
-    ReplicasUnavailable,
-    WriteOk,
-    WriteRequest,
-)
+from kvstore.cluster.model.requests import Conflict, FencingToken, InvalidFence, ReplicasUnavailable, WriteOk
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY
 from kvstore.cluster.protocol.messages.locks import ListHeldLocks
 from kvstore.cluster.protocol.messages.ranges import ReadRange
@@ -37,6 +30,7 @@ from tests.integration.cluster.lock_clients import LockClient, lock_managed_by
 from tests.support import commands
 from tests.support.in_process_cluster import Delivery, form_cluster
 from tests.support.tiers import quick_first
+from tests.support.write_requests import WriteRequest
 
 pytestmark = pytest.mark.usefixtures("slow_background_checks")
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, AtomicOperation
-from kvstore.cluster.model.requests import ListOk, ListRequest, NodeOverloaded, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import ListOk, ListRequest, NodeOverloaded, WriteOk
 from kvstore.cluster.protocol.messages.replication import Accept, Forward
 from kvstore.cluster.protocol.messages.snapshots import HoldWrites, MarkRange, ReleaseWrites
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
@@ -25,6 +25,7 @@ from tests.integration.cluster.request_helpers import assert_written, put_all, t
 from tests.support import commands
 from tests.support.in_process_cluster import ROUND_TRIP_S, BatchOutcomes, Cluster, Delivery, form_cluster, until
 from tests.support.snapshot_listings import snapshot_page
+from tests.support.write_requests import WriteRequest
 
 REQUEST = ListRequest(b"in/", None, 2, True, Level.STRONG, 2, 5.0)
 KEYS = [b"in/%d" % number for number in range(6)]

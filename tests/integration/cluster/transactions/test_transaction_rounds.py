@@ -10,7 +10,6 @@ from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation, SetAction
-from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import ReadOk, TimedOut, Unknown
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
@@ -31,6 +30,7 @@ from tests.integration.cluster.request_helpers import keys_with_same_replicas, p
 from tests.support import commands
 from tests.support.in_process_cluster import ROUND_TRIP_S, Cluster, Delivery, form_cluster, until
 from tests.support.message_recorder import record_requests
+from tests.support.write_requests import ChangeRequest
 
 pytestmark = pytest.mark.usefixtures("stored_order")
 

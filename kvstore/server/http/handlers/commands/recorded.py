@@ -4,7 +4,7 @@ import re
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from kvstore.api.idempotency.fingerprints import HttpRequest, http_request_fingerprint
+from kvstore.api.idempotency.fingerprints import http_request_fingerprint
 from kvstore.api.paths import BATCH, LISTING
 from kvstore.cluster.commands.command import Command, Kind
 from kvstore.cluster.commands.retries.recorded_responses import Replay
@@ -29,7 +29,7 @@ class _RecordedSubmitter(RequestSubmitter, frozen=True):
         http, params, body = self.context.request, self.context.params, self.context.body or b""
         path = http.raw_path.partition("?")[0]
         page = (params.prefix, params.after, params.limit, params.all) if path == LISTING else None
-        return http_request_fingerprint(HttpRequest(http.method, path, http.headers.get("KV-Lock-Token"), page, body))
+        return http_request_fingerprint(http.method, path, http.headers.get("KV-Lock-Token"), page, body)
 
 
 def idempotent(serve: Handler, body_bytes_max: int, complete: Complete | None = None) -> Handler:

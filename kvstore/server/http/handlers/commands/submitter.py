@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from kvstore.api.idempotency.fingerprints import atomic_write_fingerprint
 from kvstore.api.operations import GETSET
-from kvstore.cluster.commands.command import ChangeId, Command, Kind, Operations, Refused, Submitter
+from kvstore.cluster.commands.command import ChangeId, Command, Kind, Refused, RetryKey, Submitter
 from kvstore.cluster.commands.retries.refusals import RetryRefused
-from kvstore.cluster.model.operations import Action
+from kvstore.cluster.model.operations import Action, Operations
 from kvstore.server.http.access.authorization import secret_from_authorization
 from kvstore.server.http.handlers.commands.refusals import problem_of
 from kvstore.server.http.handlers.commands.retry_keys import retry_key
@@ -25,7 +25,6 @@ class RequestSubmitter(Submitter, frozen=True):
     context: RequestContext
     preconditions: Preconditions | None = None
     is_copy: bool = False
-    is_request_id: bool = False
 
     def try_admit(self, key: bytes, action: Action | None = None) -> bool:
         sent = len(getattr(action, "value", None) or b"")
@@ -50,9 +49,9 @@ class RequestSubmitter(Submitter, frozen=True):
         headers = None if (given := self.preconditions) is None else (given.match, None, given.none_match)
         return atomic_write_fingerprint(command.operations, headers)
 
-    def secret(self) -> str:
+    def secret(self, key: RetryKey) -> str:
         request = self.context.request
-        if self.is_request_id and request.raw_path.startswith(GETSET.path):
+        if key.is_request_id and request.raw_path.startswith(GETSET.path):
             return ""  # A request id does not depend on the token, so its retry may come with a renewed one.
         return secret_from_authorization(request.headers.get("Authorization", ""))
 
@@ -73,11 +72,9 @@ def command_of(
     context: RequestContext, kind: Kind, operations: Operations, preconditions: Preconditions | None = None
 ) -> Command:
     """Return the command of an atomic operation or a transaction. Raises BadRequest."""
-    params, key = context.params, retry_key(context)
-    submitter = RequestSubmitter(context, preconditions, is_request_id=key is not None and key.is_request_id)
-    command = Command(
-        kind, operations, params.level, params.writes_needed, params.timeout_s, context.author, submitter, key
-    )
+    params, submitter = context.params, RequestSubmitter(context, preconditions)
+    options = params.level, params.writes_needed, params.timeout_s, context.author
+    command = Command(kind, operations, *options, submitter, retry_key(context))
     command.session = sessions.attach(context)
     command.condition_for = None if preconditions is None else preconditions.condition_for
     if params.change_id:

@@ -117,8 +117,7 @@ def response(context: RequestContext, command: Command, outcome: Any) -> Respons
         acks, headers = len(outcome.replicas), success_headers(context, command, outcome)
     fields = result_fields(key, action, result) | {"consistency": command.level, "acks": acks}
     fields["replicas"] = view.topology.n
-    is_delete = type(action) is SetAction and action.value is None
-    return json_response(fields, headers=headers if is_delete else f'ETag: "{fields["version"]}"\r\n{headers}')
+    return json_response(fields, headers=headers if operation.deletes else f'ETag: "{fields["version"]}"\r\n{headers}')
 
 
 def _weak_result(context: RequestContext, command: Command, outcome: Any) -> OperationResult:

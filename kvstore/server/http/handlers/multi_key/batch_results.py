@@ -10,10 +10,16 @@ from msgspec.structs import replace
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.api.paths import value_fields
 from kvstore.cluster.commands.batches import NotStarted, Results
-from kvstore.cluster.commands.command import Operations
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
-from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationFailed, OperationResult, SetAction
+from kvstore.cluster.model.operations import (
+    AtomicOperation,
+    InvalidValue,
+    OperationFailed,
+    OperationResult,
+    Operations,
+    SetAction,
+)
 from kvstore.cluster.model.requests import Conflict, ReadOk, ReadRequest, VersionMissing, WriteOk
 from kvstore.cluster.transactions.outcomes import TxnCompleted
 from kvstore.errors import KvstoreError

@@ -96,8 +96,8 @@ async def _has_unnamed_keys(context: RequestContext, session: SessionVersions) -
     """Ask the members for the keys of the session's waiting changes, and return True if names are still missing."""
     version_max = ballot_of(context.service.view.cluster_time_ms(), 0, 0) * 3 // 2
     if changes := session.unnamed(version_max)[1]:
-        timeout_s = context.params.timeout_s * DELIVERY_SHARE
-        found = await context.service.cluster.deliveries.find(frozenset(changes), timeout_s)
+        node, timeout_s = context.service.cluster.pipeline.node, context.params.timeout_s * DELIVERY_SHARE
+        found = node.refusal(1) if node.refusal else await node.deliveries.find(frozenset(changes), timeout_s)
         if isinstance(found, ReplicasUnavailable):
             raise failure_problem(found, "read")
         for version, key in found.items():

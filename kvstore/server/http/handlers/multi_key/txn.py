@@ -14,9 +14,9 @@ from kvstore.api.limits import BATCH_BODY_BYTES_MAX, VALUE_BYTES_CEILING
 from kvstore.api.rules import validation
 from kvstore.api.rules.size_limits import bytes_sent, check_sent
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.cluster.commands.command import Command, Kind, Operations
+from kvstore.cluster.commands.command import Command, Kind
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import AtomicOperation
+from kvstore.cluster.model.operations import AtomicOperation, Operations
 from kvstore.cluster.model.requests import ALWAYS, IF_ABSENT
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.permissions import Permission

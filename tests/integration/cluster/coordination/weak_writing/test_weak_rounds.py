@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown, WriteOk, WriteOutcome, WriteRequest
+from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown, WriteOk, WriteOutcome
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, Prepare
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
@@ -15,6 +15,7 @@ from tests.support import commands
 from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, Cluster, Delivery, form_cluster
 from tests.support.message_recorder import RecordedRequests, batched_accepts, record_requests
 from tests.support.tiers import quick_first
+from tests.support.write_requests import WriteRequest
 
 KEYS = MANY_KEYS[:12]
 

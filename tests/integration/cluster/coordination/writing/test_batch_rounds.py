@@ -19,8 +19,6 @@ from kvstore.cluster.model.requests import (
     NodeOverloaded,
     ReplicasUnavailable,
     WriteOk,
-    WriteOutcomes,
-    WriteRequest,
 )
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
@@ -52,6 +50,7 @@ from tests.support.in_process_cluster import (
 )
 from tests.support.message_recorder import batched_accepts, record_requests
 from tests.support.tiers import quick_first
+from tests.support.write_requests import WriteOutcomes, WriteRequest
 
 COUNT = 12
 

@@ -25,8 +25,6 @@ from kvstore.cluster.model.requests import (
     Unknown,
     WriteOk,
     WriteOutcome,
-    WriteOutcomes,
-    WriteRequest,
 )
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
@@ -43,6 +41,7 @@ from tests.support import commands
 from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, BatchOutcomes, Cluster, Delivery, form_cluster
 from tests.support.message_recorder import RecordedRequests, record_requests
 from tests.support.tiers import quick_first
+from tests.support.write_requests import WriteOutcomes, WriteRequest
 
 KEYS = MANY_KEYS[:30]
 

@@ -7,13 +7,14 @@ import pytest
 from kvstore.cluster.coordination.writing.fast_path_rules import QUIET_PERIOD_S
 from kvstore.cluster.coordination.writing.unprepared import RECENT_RECORD_MS
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ReadOk, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import ReadOk, WriteOk
 from kvstore.cluster.protocol.messages.replication import AcceptMany, PrepareMany
 from kvstore.storage.request_log import RequestId
 from tests.integration.cluster.request_helpers import assert_written, keys_with_same_replicas, put_all
 from tests.support import commands
 from tests.support.in_process_cluster import ROUND_TRIP_S, Cluster, form_cluster
 from tests.support.message_recorder import batched_accepts, record_requests
+from tests.support.write_requests import WriteRequest
 
 
 def retry_safe_put(cluster: Cluster, key: bytes) -> WriteRequest:

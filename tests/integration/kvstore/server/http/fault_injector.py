@@ -9,8 +9,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.cluster.model.requests import ReadRequest, WriteOutcomes, WriteRequest
+from kvstore.cluster.model.requests import ReadRequest
 from kvstore.cluster.runtime.tasks import await_callback, call_safely
+from tests.support.write_requests import WriteOutcomes, WriteRequest, requests_of, writes_of
 
 OnOutcome = Callable[[Any], None]
 
@@ -19,8 +20,21 @@ def inject_faults(operations: Any) -> FaultInjector:
     """Put an injector in front of ClusterOperations, and between the pipeline and what runs its reads and writes."""
     node, executor = operations.pipeline.node, operations.pipeline.executor
     own = {"begin_read": node.router.begin_read, "replicate": node.router.replicate, "transact": executor.transact}
-    injector = FaultInjector(_FirstOf(SimpleNamespace(**own), operations, node.coordinator))
-    node.router = node.coordinator = executor.coordinator = injector
+    coordinator = node.coordinator
+    own |= {
+        "write": lambda request: coordinator.write(writes_of(request)),
+        "begin_write": lambda request, on_outcome: coordinator.begin_write(writes_of(request), on_outcome),
+        "begin_writes": lambda requests, _, on_outcomes: coordinator.begin_writes(writes_of(*requests), on_outcomes),
+    }
+    node.router = injector = FaultInjector(_FirstOf(SimpleNamespace(**own), operations))
+    through_injector = SimpleNamespace(
+        write=lambda write: injector.write(*requests_of(write)),
+        begin_write=lambda write, on_outcome: injector.begin_write(*requests_of(write), on_outcome),
+        begin_writes=lambda writes, on_outcomes: injector.begin_writes(
+            requests_of(writes), writes.timeout_s, on_outcomes
+        ),
+    )
+    node.coordinator = executor.coordinator = _FirstOf(through_injector, coordinator)
     executor.transact = lambda request, author: injector.transact(request, author)  # noqa: PLW0108 - a test may patch it
     return injector
 

@@ -11,15 +11,7 @@ import pytest
 
 from kvstore.cluster.commands import batches
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import (
-    InvalidFence,
-    NodeOverloaded,
-    ReadOk,
-    Unknown,
-    WriteOk,
-    WriteOutcome,
-    WriteRequest,
-)
+from kvstore.cluster.model.requests import InvalidFence, NodeOverloaded, ReadOk, Unknown, WriteOk, WriteOutcome
 from kvstore.server.http.handlers.multi_key import batch_results
 from kvstore.server.http.handlers.multi_key.batch_parsing import parse_batch, parse_operation
 from kvstore.server.http.parsing.parameters import QueryParams
@@ -29,6 +21,7 @@ from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION
 from tests.integration.kvstore.server.http.probes import body_bytes, in_flight, is_live, record_tasks, wait_until
 from tests.integration.kvstore.server.http.raw_http import connect, reset
 from tests.support import commands
+from tests.support.write_requests import WriteRequest
 
 BOTH_LOOPS = True
 WRITTEN = WriteOk(STORED_VERSION, 1, ("n1",))

@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from kvstore.cluster.model.requests import ALWAYS, WriteRequest
+from kvstore.cluster.model.requests import ALWAYS
 from kvstore.storage.ballot import version_text
 from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, WRITTEN_MS, HttpNode
 from tests.integration.kvstore.server.http.probes import record_tasks
 from tests.integration.kvstore.server.http.raw_http import LIVEZ, RawResponse, Stream, connect, read_response, send
+from tests.support.write_requests import WriteRequest
 
 TAG = f'"{version_text(STORED_VERSION)}"'
 OTHER = '"0000000000000001"'

@@ -11,12 +11,13 @@ import pytest
 from kvstore.api import paths
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.policies import POLICIES_KEY, Policy, PolicyTable
-from kvstore.cluster.model.requests import ReplicasUnavailable, WriteRequest
+from kvstore.cluster.model.requests import ReplicasUnavailable
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, HttpResponse, StartNode
 from tests.integration.kvstore.server.http.test_token_renewal import call, create
 from tests.support import commands
 from tests.support.tiers import extended
 from tests.support.tokens import ROOT_TOKEN
+from tests.support.write_requests import WriteRequest
 
 
 class Write(NamedTuple):

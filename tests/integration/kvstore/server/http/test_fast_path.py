@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 
-from kvstore.cluster.model.requests import WriteOk, WriteOutcome, WriteRequest
+from kvstore.cluster.model.requests import WriteOk, WriteOutcome
 from kvstore.server.http.connections import connection
 from kvstore.server.http.connections.connection import ServerConnection
 from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, HttpNode, StartNode
@@ -37,6 +37,7 @@ from tests.integration.kvstore.server.http.raw_http import (
     send_and_hold,
     status_of,
 )
+from tests.support.write_requests import WriteRequest
 
 BOTH_LOOPS = True
 LARGE = b"v" * (12 << 20)

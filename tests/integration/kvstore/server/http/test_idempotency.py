@@ -10,11 +10,12 @@ from msgspec.structs import replace
 import kvstore
 from kvstore.api.idempotency import request_ids
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ListRequest, TimedOut, WriteRequest
+from kvstore.cluster.model.requests import ListRequest, TimedOut
 from kvstore.storage.ballot import version_text
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.integration.kvstore.server.http.probes import wait_until
 from tests.integration.kvstore.server.http.raw_http import connect, put, send
+from tests.support.write_requests import WriteRequest
 
 
 async def test_default_client_write_is_replayed_when_its_response_is_lost(node: HttpNode) -> None:

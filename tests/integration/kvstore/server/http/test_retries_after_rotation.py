@@ -5,6 +5,7 @@ from hashlib import blake2b
 import pytest
 from msgspec import msgpack
 
+from kvstore.api.idempotency.request_ids import to_idempotency_key
 from kvstore.api.idempotency.secret_checksums import with_checksum
 from kvstore.cluster.commands.retries import records
 from kvstore.cluster.commands.retries.records import pointer_key
@@ -52,6 +53,21 @@ async def test_retry_with_a_new_secret_gets_the_first_response(node):
         retry = await call(node, secret, *request, key=request[1])
         assert first.status in (200, 201), first.body
         assert (retry.body, retry.headers.get("Idempotent-Replayed")) == (first.body, "true"), request
+
+
+async def test_request_id_that_needs_a_record_is_recognised_with_a_new_secret(node):
+    old = await create(node)
+    written = await call(node, old, "PUT", "/v1/kv/k", "before")
+    key = to_idempotency_key(1, 1, int(written.headers["KV-Time"]), 0)
+
+    async def put(secret):
+        etags = f'{written.headers["ETag"]}, "0000000000000001"'
+        headers = {"Authorization": f"Bearer {secret}", "Idempotency-Key": key, "If-Match": etags}
+        return await node.request("PUT", "/v1/kv/k", headers=headers, data=b"after")
+
+    first, retry = await put(old), await put(await rotate(node))
+    assert first.status == 200, first.body
+    assert (retry.body, retry.headers.get("Idempotent-Replayed")) == (first.body, "true")
 
 
 async def test_generated_key_that_is_copied_into_a_plain_request_needs_its_own_secret(node):

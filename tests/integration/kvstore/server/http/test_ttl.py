@@ -5,8 +5,8 @@ tests/integration/cluster/coordination/test_expiry.py tests the expiry itself.
 
 import pytest
 
-from kvstore.cluster.model.requests import WriteRequest
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
+from tests.support.write_requests import WriteRequest
 
 
 async def store_expiring(node: HttpNode, left_ms: int) -> None:

@@ -131,7 +131,7 @@ async def test_retry_with_a_new_id_is_applied_only_if_no_attempt_can_have_been_s
     for path in (retry(node, "a"), f"{INCR}&change_id=a"):  # The first attempt arrives late.
         assert (await node.request("POST", path)).json["value"] == 1
     for number in range(change_ids.IDS_MAX + 1):
-        node.cluster.pipeline.retries.change_ids.add(number, print)
+        node.cluster.pipeline.retries.change_ids.add(number)
     assert (await node.request("POST", retry(node, "a", after_ms=50_000))).status == 504
     assert (await node.request("GET", READ)).body == b"1"
 
