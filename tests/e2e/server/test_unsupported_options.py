@@ -118,7 +118,7 @@ def mismatches(routes: list[Route], names: list[str], check: Callable[[Route, st
 
 
 def test_every_query_parameter_is_documented_for_a_route_or_refused(client: Client, routes: list[Route]) -> None:
-    names = {name for parser in query_parsers(Level.STRONG).values() for name in parser._names}
+    names = {name for parser in query_parsers(Level.STRONG).values() for name in parser._options}
     names = names.union(*(route.parameters("query") for route in routes))
 
     def check(route: Route, name: str) -> tuple[bool, bool]:

@@ -39,7 +39,7 @@ async def test_described_query_parameters_are_the_accepted_and_required_ones(nod
         assert routes, path
         for method, route in routes.items():
             described = [each for each in operations[method.lower()].get("parameters", ()) if each["in"] == "query"]
-            assert tuple(each["name"] for each in described) == route.query_parser._names, (method, path)
+            assert tuple(each["name"] for each in described) == tuple(route.query_parser._options), (method, path)
             required = {each["name"] for each in described if each["required"]}
             assert required == {route.query_parser._required} - {""}, (method, path)
 
