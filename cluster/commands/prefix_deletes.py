@@ -9,7 +9,6 @@ The command's `w` also applies to the keys that it finds deleted, because a repl
 
 import asyncio
 from collections.abc import Mapping
-from operator import itemgetter
 from typing import Any
 
 from kvstore.cluster.commands.batches import Batch, BatchRun, BulkSubmitter, NotStarted, Results
@@ -44,7 +43,7 @@ BLOCKS_PER_DELETE = 4
 
 Two blocks are in flight, so that the nodes can process one while they wait for their disks to store the other.
 """
-_DELETE = AtomicOperation(SetAction(None))
+DELETE = AtomicOperation(SetAction(None))
 
 
 class PrefixSubmitter(BulkSubmitter, frozen=True):
@@ -124,7 +123,7 @@ async def _read_page(
 async def _delete_page(
     pipeline: Pipeline, command: PrefixDelete, sizes: Mapping[bytes, int], timeout_s: float
 ) -> tuple[bytes, Any] | None:
-    operations = [(key, _DELETE) for key in sizes]
+    operations = [(key, DELETE) for key in sizes]
     page = Batch(Kind.BULK, operations, command.level, command.needed, timeout_s, command.author, command.submitter)
     page.sizes, results = sizes, Results()
     page.start()
@@ -132,9 +131,7 @@ async def _delete_page(
     await BatchRun(pipeline, page, results, max(DELETES_PER_BLOCK_MIN, -(-len(sizes) // BLOCKS_PER_DELETE))).run()
     failed = [(operations[index][0], each) for index, each in results.outcomes.items() if type(each) is not WriteOk]
     command.deleted += len(sizes) - len(failed)
-    return max(
-        sorted(failed, key=itemgetter(0)), key=lambda each: isinstance(each[1], Unknown | Exception), default=None
-    )
+    return max(sorted(failed), key=lambda each: isinstance(each[1], Unknown | Exception), default=None)
 
 
 async def replicate_deleted(command: PrefixDelete, level: Level, last: bytes | None, ended_version: int) -> None:

@@ -111,9 +111,11 @@ def test_sync_accepts_a_write_from_any_namespace(db: Client, key: str) -> None:
 
 def test_version_of_another_key_is_not_reported_as_lost(db: Client, key: str) -> None:
     first, second = (db.namespace(key + name) for name in "ab")
-    first.put("banner", "a")
+    own, other = first.put("banner", "a"), second.put("banner", "b")
+    if own.version > other.version:  # The versions of different keys need not be in the order of their writes.
+        first, other = second, own
     with pytest.raises(kvstore.BadRequest, match="Invalid at_least"):
-        first.get("banner", at_least=second.put("banner", "b"), timeout=3)
+        first.get("banner", at_least=other, timeout=3)
 
 
 @pytest.mark.parametrize("atomic", [False, True])

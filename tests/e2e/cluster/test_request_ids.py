@@ -44,6 +44,15 @@ def test_a_retry_at_any_node_gets_the_first_result_after_other_writes(cluster3: 
         assert client.get(name).version == later.version
 
 
+def test_transaction_refuses_the_request_id_of_a_single_write(cluster3: ClusterHarness) -> None:
+    with kvstore.connect(cluster3.endpoints) as client:
+        key = new_request_id(cluster3)
+        client.incr("counted-once", idempotency_key=key)
+        with pytest.raises(kvstore.BadRequest, match="single write"):
+            client.txn([kvstore.Incr("counted-once")], idempotency_key=key)
+        assert client.get("counted-once").text == "1"
+
+
 def test_rejected_write_stays_rejected_when_its_condition_becomes_true(cluster3: ClusterHarness) -> None:
     with kvstore.connect(cluster3.endpoints) as client:
         client.put("taken", "first")

@@ -8,6 +8,7 @@ an attempt may have been applied, the key no longer changes.
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.idempotency import generated_keys, request_ids, secret_checksums
 from kvstore.api.paths import TXN
+from kvstore.api.rules.validation import invalid_parameter
 from kvstore.backends.cluster.node_request import UNDRAWN_KEY
 from kvstore.backends.cluster.pool.request_ids import IssuedRequestId
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy, rejects_idempotency_key
@@ -34,6 +35,8 @@ class IdempotencyKeys:
         self._has_corrected_time = False
         self._id: IssuedRequestId | None = None
         self._rejected_by: tuple[str, ...] = ()
+        if request.path == TXN and (self._key or "").startswith(request_ids.PREFIX):  # It would count as a new write.
+            raise invalid_parameter("idempotency_key", "it belongs to a single write; repeat that write instead")
         repeated_key = policy.key if policy.may_be_applied and policy.is_tied_to_secret else None
         if repeated_key and secret_checksums.belongs_to_other_secret(repeated_key, self._pinned_secret()):
             raise OutcomeUnknown(secret_checksums.OTHER_SECRET, outcome="unknown", idempotency_key=repeated_key)

@@ -15,7 +15,6 @@ from kvstore.cluster.commands import prefix_deletes
 from kvstore.cluster.commands.command import Command, Kind
 from kvstore.cluster.commands.prefix_deletes import PrefixDelete, PrefixSubmitter
 from kvstore.cluster.commands.retries.recorded_responses import Replay
-from kvstore.cluster.model.operations import AtomicOperation, SetAction
 from kvstore.cluster.model.requests import ListOk
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.admission.bulk_pacing import BUSY_STEP_KEYS
@@ -79,7 +78,7 @@ async def delete(context: RequestContext) -> Response:
     command.started_s = context.started_s
     try:
         if failure := await explained(context, prefix_deletes.delete_prefix(context.service.cluster.pipeline, command)):
-            worst: Any = failure_result(context, failure[0], AtomicOperation(SetAction(None)), failure[1])
+            worst: Any = failure_result(context, failure[0], prefix_deletes.DELETE, failure[1])
             raise Problem(worst["code"], worst["detail"], outcome=worst["outcome"], **_policy_field(worst))
     except Problem as problem:
         raise (_interrupted(context, problem, command.deleted) if command.deleted else problem) from None
