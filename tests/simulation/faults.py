@@ -1495,7 +1495,7 @@ MUTANTS = (
         "command-prefix-delete-ignores-failures",
         "A prefix delete stops at a page in which a delete has failed.",
         "It reports completion although a key remains.",
-        lambda: [patch.object(prefix_deletes._Failures, "add", lambda *_: None)],
+        lambda: [patch.object(prefix_deletes, "Results", mutant_patches.ForgottenResults)],
         replace(_COMMANDS, command_clients=("prefix_deletes",) * 3),
     ),
     Mutant(

@@ -10,6 +10,7 @@ from unittest.mock import patch
 from msgspec import structs
 from msgspec.structs import replace
 
+from kvstore.cluster.commands.batches import Results
 from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites, Write
 from kvstore.cluster.coordination.reading.key_reader import KeyReader, _ReadRun
 from kvstore.cluster.coordination.reading.listing import KeyLister
@@ -393,3 +394,8 @@ def read_without_outcome_lookup(self: KeyReader, request: ReadRequest, on_outcom
         on_outcome(ReadOk(None, 0, ()))
     else:
         _begin_read(self, request, on_outcome, **options)
+
+
+class ForgottenResults(Results):
+    def add(self, index, outcome):
+        pass
