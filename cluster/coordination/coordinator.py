@@ -298,9 +298,9 @@ class Coordinator:
         """Check that the lock really granted a request's fencing token. Return None if so, and otherwise the rejection.
 
         A fencing token that passes this check can still be rejected later, if the key has seen a higher one. If the
-        token was never granted and the key has also seen a higher one, the rejection is a Conflict (stale token). A
-        possible retry passes with a stale token, because its first attempt may have been applied. If not, the key
-        refuses the token.
+        token was never granted and the key has also seen a higher one, the rejection is a Conflict (stale token). With
+        `may_be_retry`, a stale token passes this check. The key then returns the result of an earlier attempt if there
+        was one, and otherwise refuses the token.
         """
         deadline_s = self._context.clock.monotonic_s() + timeout_s
         rejection = await self.granted_fences.check(fence, timeout_s)
