@@ -54,6 +54,7 @@ def committing(cli: Cli) -> Iterator[subprocess.Popen[bytes]]:
 
 
 @pytest.mark.extended
+@pytest.mark.alone  # The plan estimates the keys of the partitions that it could not count within three seconds.
 def test_cluster_grows_to_five_nodes_and_shrinks_to_three_during_writes(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1) as cluster:
         cli = Cli([cluster.url("n1")])

@@ -59,6 +59,7 @@ def run_with_pause(url: str, directory: Path, pause_s: float, options: str) -> t
         return run(proxy.address, directory, f"--rate={RATE} --time={SECONDS}s {options}"), record
 
 
+@pytest.mark.alone
 @pytest.mark.parametrize("processes", [1, 2])
 def test_rate_continues_during_a_pause_and_the_percentiles_show_it(url: str, tmp_path: Path, processes: int) -> None:
     verdict, record = run_with_pause(url, tmp_path, 3, f"--processes={processes}")
@@ -128,6 +129,7 @@ def test_load_beside_the_check_resumes_after_a_backlog(url: str, tmp_path: Path)
     assert reads[-1] > pause_ends[0] + 0.5
 
 
+@pytest.mark.alone
 def test_rate_beyond_the_generator_is_inconclusive(url: str, tmp_path: Path) -> None:
     verdict = run(url, tmp_path, "--rate=100000 --time=1s")
     (problem,) = verdict["troubles"]

@@ -179,6 +179,7 @@ ROWS = [
         beyond=(64 * MIB,),
         refusal_s_max=5,
         refusal_bytes_max=256 * MIB,
+        alone=True,
         extended=True,
     ),
     limit_row(
