@@ -19,7 +19,6 @@ from kvstore.tls.authority import Authority
 from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.ports import PortBlock
 from tests.support.repository import ROOT
-from tests.support.tiers import extended
 from tests.support.tls_cluster import enable_tls
 from tests.support.tokens import ROOT_TOKEN
 
@@ -82,7 +81,10 @@ def locust(directory, variables, scenario, *arguments):
         print(log.read_text())
 
 
-@pytest.mark.parametrize(("users", "processes"), [(1, 0), extended(10, 2)])
+# Ten users open TLS connections at once. On a busy machine, their probes of a node time out, and a write gives up.
+@pytest.mark.parametrize(
+    ("users", "processes"), [(1, 0), pytest.param(10, 2, marks=[pytest.mark.extended, pytest.mark.alone])]
+)
 def test_each_call_is_counted_once_under_its_operation_and_level(variables, tmp_path, users, processes):
     arguments = ["--headless", "--users", str(users), "--spawn-rate", "100", "--json-file", "stats"]
     arguments += ["--host", variables["KVSTORE_ENDPOINTS"]]

@@ -27,6 +27,7 @@ def run(nodes: ClusterHarness, command: str) -> None:
     subprocess.run(kvstore_command(*command.split()[1:]), env=environment, check=True, timeout=100)
 
 
+@pytest.mark.alone  # The writes of other tests can slow a node's commits enough for a warning about its disk.
 def test_commands_of_the_card_admit_a_new_node_without_a_warning(browser: Browser, nodes: ClusterHarness) -> None:
     nodes.add()
     with open_console(browser, nodes.url("n1")) as page:
