@@ -29,7 +29,7 @@ class _Change(Struct, gc=False):
     started_s: float
     running: asyncio.Future[None] | None = None
     outcome: Any = Unknown(1, 0, (), None)
-    """It stays unknown if the first attempt raises an exception or is cancelled."""
+    """The outcome stays unknown if the first attempt raises an exception or is cancelled."""
 
 
 class ChangeIds:
