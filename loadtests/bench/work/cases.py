@@ -26,6 +26,8 @@ WARM_UP_CALLS = 64
 """A node begins to journal small commits only after this many."""
 KEPT_VERSIONS = 10
 IDLE_S = 20
+SETTLE_S = 0.15
+"""Background work, such as the cleanup of transactions, has ended this long after the last response."""
 POLICY_TRANSITION_S = 61
 """For a minute after a policy has changed, puts with a request id run as transactions."""
 
@@ -44,7 +46,7 @@ class Workload(NamedTuple):
         await asyncio.gather(*map(repeat, range(callers)))
 
 
-def _keys(prefix: str, numbers: range) -> list[str]:
+def scattered_keys(prefix: str, numbers: range) -> list[str]:
     return [f"{prefix}{number * 2_654_435_761 % 2**32:010}" for number in numbers]
 
 
@@ -64,7 +66,7 @@ async def prepare(client: kvstore.AsyncClient, case: str, callers: int, calls: i
         await asyncio.sleep(POLICY_TRANSITION_S)
     if case == "history":
         await client.set_policy("data/", keep_versions=KEPT_VERSIONS)
-    keys = _keys("data/", range(KEYS))
+    keys = scattered_keys("data/", range(KEYS))
     await _fill(client, keys)
     await asyncio.gather(*(client.put(key, VALUE) for key in keys[::2]))
     if case in ("load", "delete"):
@@ -78,7 +80,7 @@ async def prepare(client: kvstore.AsyncClient, case: str, callers: int, calls: i
 
 
 def _keys_of_caller(count: int, caller: int) -> list[str]:
-    return _keys(f"bulk/{caller}/", range(count))
+    return scattered_keys(f"bulk/{caller}/", range(count))
 
 
 async def _deletion(client: kvstore.AsyncClient, callers: int, keys_of: Callable[[int], list[str]]) -> Call:

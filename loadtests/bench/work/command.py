@@ -15,8 +15,10 @@ from loadtests.bench.client import CALLERS
 from loadtests.bench.tables import print_markdown
 from loadtests.bench.work.cases import CASES
 from loadtests.bench.work.counters import VALGRIND, Work
+from loadtests.bench.work.http_cases import CONNECTIONS, HTTP_CASES
 from tests.support.repository import ROOT
 
+TITLES = CASES | {name: case.title for name, case in HTTP_CASES.items()}
 Row = tuple[str, int]
 """A case and its number of callers."""
 
@@ -44,6 +46,12 @@ def _measure(archive: bytes | None, rows: Sequence[Row], calls: int, unit: str) 
     return msgspec.json.Decoder(Work).decode_lines(process.stdout)
 
 
+def _callers_of(case: str, chosen: Sequence[int]) -> Sequence[int]:
+    if case == "idle":
+        return (1,)
+    return chosen or ((CONNECTIONS,) if case in HTTP_CASES else CALLERS)
+
+
 def _number(count: float) -> str:
     return f"{count:,.0f}" if abs(count) >= 100 else f"{count:.3g}"
 
@@ -64,12 +72,12 @@ def _print_functions(row: Row, work: Work, base: Work | None, limit: int) -> Non
         for name in names
     ]
     if lines:
-        print_markdown(f"{CASES[row[0]].capitalize()}, {row[1]} at once.", ["function", *columns], lines)
+        print_markdown(f"Functions: {TITLES[row[0]]}, {row[1]} at once.", ["function", *columns], lines)
 
 
 @click.command()
-@click.argument("names", nargs=-1, type=click.Choice(list(CASES)))
-@click.option("--callers", type=click.IntRange(1), multiple=True, default=CALLERS, help="May be repeated.")
+@click.argument("names", nargs=-1, type=click.Choice(list(TITLES)))
+@click.option("--callers", type=click.IntRange(1), multiple=True, help="May be repeated.")
 @click.option("--calls", type=click.IntRange(1), default=128, help="The number of calls in each measurement.")
 @click.option("--commit", metavar="COMMIT", help="Measure this commit instead of the working tree.")
 @click.option("--base", metavar="COMMIT", help="Show the changes since this commit.")
@@ -88,7 +96,7 @@ def main(
     if instructions and shutil.which(VALGRIND[0]) is None:
         raise click.UsageError("Valgrind is not installed, and --instructions needs it.")
     unit = "instructions" if instructions else "bytecodes"
-    rows = [(case, each) for case in names or CASES for each in ((1,) if case == "idle" else callers)]
+    rows = [(case, each) for case in names or TITLES for each in _callers_of(case, callers)]
     archives = [None if commit is None else _archive(commit), *([] if base is None else [_archive(base)])]
     with ThreadPoolExecutor() as pool:
         measured, *others = pool.map(lambda archive: _measure(archive, rows, calls, unit), archives)
@@ -97,7 +105,7 @@ def main(
         "The work of the client and three nodes." + (f" The changes are those since {base}." if base else ""),
         ["call", "callers", *measured[0].totals],
         [
-            [CASES[case], str(each), *(_total(name, work, earlier) for name in work.totals)]
+            [TITLES[case], str(each), *(_total(name, work, earlier) for name in work.totals)]
             for (case, each), work, earlier in results
         ],
     )

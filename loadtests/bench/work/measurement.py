@@ -22,7 +22,8 @@ import structlog
 from kvstore.cluster.link import frames
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX
 from kvstore.storage.sqlite.writing.writer import SqliteWriter
-from loadtests.bench.work import cases
+from loadtests.bench.work import cases, http_cases
+from loadtests.bench.work.cases import SETTLE_S
 from loadtests.bench.work.counters import Work, count_bytecodes, count_instructions
 from tests.specification.stores import threads
 from tests.specification.stores.environments import product_modules
@@ -32,8 +33,6 @@ from tests.specification.stores.virtual import VirtualEnvironment
 
 WARM_UP_S = 6
 """A primary that has just started prepares before each write."""
-SETTLE_S = 0.15
-"""Counting goes on for this long after the last response, to include the cleanup of transactions."""
 EVENTS = [
     ("peer messages", frames.SendBuffer, "put", 1),
     ("socket writes", VirtualNetworkLoop, "write_or_lose", 1),
@@ -61,9 +60,13 @@ def measure(case: str, callers: int, calls: int, count: Count) -> Work:
         events = Counter[str]()
         for name, owner, method, weight in EVENTS:
             environment.replace(owner, method, _counting(getattr(owner, method), events, name, weight))
-        client = _DefaultCluster(environment).connect()
+        cluster = _DefaultCluster(environment)
+        client = cluster.connect()
         environment.sleep(WARM_UP_S)
-        workload = environment.run(cases.prepare(client, case, callers, calls))
+        if (http_case := http_cases.HTTP_CASES.get(case)) is not None:
+            workload = environment.run(http_cases.prepare(cluster, http_case, callers, calls))
+        else:
+            workload = environment.run(cases.prepare(client, case, callers, calls))
         environment.sleep(SETTLE_S)
         events.clear()
         with count(work := Work()):

@@ -195,6 +195,12 @@ class Cluster(Target):
         loaded = (self.environment.run(each.database.engine.load([*keys])) for each in self._nodes)
         return {key for states in loaded for key, state in states.items() if state.record}
 
+    def evict(self, keys: Collection[str]) -> None:
+        """Remove keys, whose writes must be on disk, from the record caches."""
+        for each in self._nodes:
+            for key in keys:
+                each._cluster.replica.states.cache.remove(key.encode())
+
     def restart(self, *, loses_data: bool = False) -> None:
         self.environment.run(self._stop())
         for config in self._configs if loses_data else ():
