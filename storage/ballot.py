@@ -41,6 +41,15 @@ def ballot_of(unix_ms: int, counter: int, node_id: int) -> int:
     return ballot
 
 
+def end_of_ms(unix_ms: int) -> int:
+    """Return the highest ballot with this timestamp. It stands for a point in time, and not for a proposal."""
+    return ballot_of(unix_ms, COUNTERS_MAX - 1, NODE_IDS_MAX - 1)
+
+
+def is_end_of_ms(ballot: int) -> bool:
+    return not (ballot + 1) % (1 << _MS_SHIFT)
+
+
 def unix_ms_of(ballot: int) -> int:
     """Return the timestamp of a ballot, in Unix milliseconds."""
     return (ballot >> _MS_SHIFT) + EPOCH_MS

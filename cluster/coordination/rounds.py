@@ -5,9 +5,9 @@ for each such write would be wasted work. So the writes that start in the same e
 replicas share all four.
 
 The protocol rules are the same as for a single write. Each key has its own ballot, and each replica decides each key
-separately (protocol/acceptor.py). A replica's reply lists the keys that it did not grant. If a key cannot reach a
-quorum, it falls back to its own protocol run (protocol/writes/proposer.py or protocol/writes/weak_write.py), so a round
-never has to work out what went wrong.
+separately (protocol/acceptor.py). A replica's reply lists the keys that it did not grant, with its reasons. If a key
+cannot reach a quorum, it falls back to its own protocol run (protocol/writes/proposer.py or weak_write.py there), so a
+round never has to work out what went wrong.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -26,6 +26,7 @@ from kvstore.cluster.protocol.messages.replication import (
     PeerResult,
     PrepareMany,
     PromisedMany,
+    Refused,
 )
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.cluster.write_path.batch import PendingWrite
@@ -209,14 +210,19 @@ class Round[OwnerType: RoundOwner](HasDeadline):
                 self.context.transport.send(node_id, request, self._on_reply)
 
     def _on_reply(self, node_id: int, reply: PeerResult) -> None:
-        if not self._undecided:
-            return
         if type(reply) is AcceptedMany or type(reply) is PromisedMany:
+            for refusal in reply.refusals.values():  # A late one counts too, so that this replica can be repaired.
+                if type(refusal) is Refused:
+                    self.context.ballots.absorb(refusal.highest)
+            if not self._undecided:
+                return
             self._granted_by.append(node_id)
             for position in reply.skipped:
                 self._skipped_by.setdefault(position, []).append(node_id)
             if type(reply) is AcceptedMany and reply.unpromised:
                 self.unpromised.update(reply.unpromised)
+        elif not self._undecided:
+            return
         else:
             self._possible.discard(node_id)
             if type(reply) is NoReply:
@@ -255,14 +261,12 @@ class Round[OwnerType: RoundOwner](HasDeadline):
                 if count(node_ids := self.granted_by(position)) >= quorum:
                     del self._undecided[position]
                     call_safely(self.on_granted, [position], node_ids)
-        possible = self._possible
-        if skipped_by or count(possible) < quorum:
-            failed = [
-                position
-                for position in self._undecided
-                if count(possible.difference(skipped_by.get(position, ()))) < quorum
-            ]
-            self._fall_back_all(failed)
+        if skipped_by or count(self._possible) < quorum:
+            self._fall_back_all([position for position in self._undecided if self._has_failed(position)])
+
+    def _has_failed(self, position: int) -> bool:
+        """Return True if the round should not wait any longer for a write that has no quorum yet."""
+        return self.count_votes(self._possible.difference(self._skipped_by.get(position, ()))) < self._quorum
 
     def _fall_back_all(self, positions: list[int]) -> None:
         for position in positions:

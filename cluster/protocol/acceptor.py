@@ -16,10 +16,10 @@ This acceptor adds six rules to the textbook:
    promise still holds, because the replica may have promised a higher ballot since.
 2. Displaced writes. A weak record that is replaced by anything other than a newer weak record is returned as
    `displaced` and stored on disk. The weak write was acknowledged, and the proposal that replaced it may still fail.
-3. Yielding. While a promise is outstanding (promised > accepted), a strong proposer is or was recently working on the
-   key. A weak write with `yielding` is then refused even if its ballot is high enough, and goes through that proposer
-   instead. Refusing is always safe, but accepting would give the strong write an unknown outcome. A weak write that
-   finds no proposer is sent again without `yielding`.
+3. Yielding. While a promise is outstanding (promised > accepted), a strong proposer may be working on the key. A weak
+   write with `yielding` is then refused even if its ballot is high enough, and goes through that proposer instead.
+   Both choices are safe, but accepting would give the strong write an unknown outcome. So a write does not yield to a
+   promise that no proposer will use (`is_contended`). If it finds no proposer, it is sent again without `yielding`.
 4. GC watermark. If tombstones were purged up to a ballot (the cluster.repair.tombstone_gc package), an absent key has
    that ballot as its promise and its version. Proposals up to that ballot are refused, and weak writes up to it count
    as superseded. The watermark is not a record, and never wins over one.
@@ -46,8 +46,9 @@ from kvstore.cluster.protocol.messages.replication import (
     Refused,
     Unhealthy,
 )
-from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
-from kvstore.storage.record import Record, ReplicaState
+from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX
+from kvstore.storage.ballot import NONE, ballot_of, is_end_of_ms, unix_ms_of
+from kvstore.storage.record import Record, ReplicaState, is_intent
 
 
 class AcceptorDecision(msgspec.Struct, frozen=True, gc=False):
@@ -62,6 +63,8 @@ class AcceptorDecision(msgspec.Struct, frozen=True, gc=False):
 
 PROMISED_NEXT = Accepted(True)
 NOT_PROMISED_NEXT = Accepted(False)
+YIELD_MS = PREPARED_MS_MAX + 10_000
+"""A weak write yields only to a promise that is less old than this. The margin allows for clocks that differ."""
 
 
 class Acceptor:
@@ -173,7 +176,7 @@ class Acceptor:
         """
         ballot = message.record.ballot
         accepted = state.record.ballot if state.record is not None else NONE
-        if message.yielding and state.promised > accepted:
+        if message.yielding and state.promised > accepted and is_contended(state, ballot):
             return False
         return ballot > accepted and ballot >= state.promised
 
@@ -206,6 +209,17 @@ class Acceptor:
         """Build the Refused reply, which reports the replica's promise and the ballot and version of its record."""
         weak = state.record.weak if state.record is not None else state.watermark > NONE
         return Refused(state.promised, state.ballot, state.version, weak)
+
+
+def is_contended(state: ReplicaState, ballot: int) -> bool:
+    """Return True if a proposer may still use the key's outstanding promise when a weak write has this ballot.
+
+    No proposer uses an old promise, the GC watermark, or the point in time that a restore has made all keys promise.
+    But a key that a transaction has locked needs a proposer to unlock it, however long ago that was.
+    """
+    promised = state.promised
+    is_recent = unix_ms_of(ballot) - unix_ms_of(promised) < YIELD_MS
+    return (is_recent and promised > state.watermark and not is_end_of_ms(promised)) or is_intent(state.record)
 
 
 def ballot_in(record: Record | None) -> int:

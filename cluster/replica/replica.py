@@ -9,6 +9,7 @@ requests for it wait in arrival order.
 from collections.abc import Sequence
 from functools import partial
 from operator import attrgetter
+from typing import cast
 
 import structlog
 
@@ -31,6 +32,7 @@ from kvstore.cluster.protocol.messages.replication import (
     PromisedMany,
     ReadRecord,
     RecordReply,
+    Refused,
     ReplicaRequest,
     Respond,
     Scan,
@@ -57,6 +59,7 @@ from kvstore.storage.ranges import RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 
 log = structlog.get_logger()
+_INVALID_BALLOT = "Invalid ballot: it is more than a year ahead, so the proposer's clock is wrong"
 _key_of = attrgetter("key")
 _value_of = attrgetter("record.value")
 
@@ -113,7 +116,7 @@ class Replica:
             respond(token, Unhealthy(reason))
 
     def handle_accepts(self, batch: AcceptMany, respond: Respond, token: int) -> None:
-        """Process a batch of Paxos accept requests, and send one reply when all granted ones are on disk.
+        """Process a batch of Paxos accept requests, and send one reply when all that it shows is on disk.
 
         The reply lists every request that was not granted, for whatever reason, as skipped. If the cache cannot hold
         all keys at once, the requests that do not fit are also listed as skipped. They are still processed one by one
@@ -164,6 +167,7 @@ class Replica:
                 ballot = accept.next_ballot if accept.next_ballot > record.ballot else record.ballot
                 if ballot >= credible_max or (flags and self._rejection_reason(accept)):
                     omitted.append(index)
+                    result.refusals[index] = Unhealthy(self._rejection_reason(accept) or _INVALID_BALLOT)
                     continue
                 if ballot > highest:  # noqa: PLR1730 - calling max() for each key takes several times as long
                     highest = ballot
@@ -180,8 +184,8 @@ class Replica:
                 reply = decision.reply
                 if type(reply) is not Accepted:
                     omitted.append(index)
-                    continue
-                if not reply.promised_next:
+                    result.refusals[index] = cast(Refused | Unhealthy, reply)
+                elif not reply.promised_next:
                     result.unpromised.append(index)
                 if entry.ticket > last_ticket:  # noqa: PLR1730
                     last_ticket = entry.ticket
@@ -241,6 +245,7 @@ class Replica:
         last_ticket = 0
         highest = 0
         omitted: list[int] = []
+        refusals: dict[int, Refused] = {}
         changed: list[StateChange] = []
         flags = self._health.flags
         credible_max = self._clock.credible_max
@@ -267,9 +272,11 @@ class Replica:
                     summaries[index] = summary_of(before.record, before.watermark)
             else:
                 omitted.append(index)
+                if type(decision.reply) is Refused:
+                    refusals[index] = decision.reply
         self.states.write_all(changed)
         self._clock.absorb(highest)
-        self._reply(last_ticket, respond, token, PromisedMany(omitted, summaries))
+        self._reply(last_ticket, respond, token, PromisedMany(omitted, summaries, refusals))
 
     def _rejection_reason(self, request: ReplicaRequest) -> str | None:
         """Return why this node's health keeps it from serving the request, or None if it can serve it.
@@ -315,8 +322,7 @@ class Replica:
         if self._health.flags:
             return [None] * len(keys)
         committed = self._commits.committed
-        entries = self._entries_of(keys)
-        self.states.shrink()
+        entries = self.peek_or_load(keys)
         return [entry.state if entry is not None and entry.ticket <= committed else None for entry in entries]
 
     def handle_digest_read(self, digest_read: DigestRead, respond: Respond, token: int) -> None:
@@ -334,6 +340,12 @@ class Replica:
         """Return the key's cached state, whether or not it is committed, or None if the key is not cached."""
         entry = self._cache.get(key)
         return entry.state if entry is not None else None
+
+    def peek_or_load(self, keys: Sequence[bytes]) -> list[CacheEntry | None]:
+        """Return each key's entry, committed or not. It is None if the key cannot be cached without waiting."""
+        entries = self._entries_of(keys)
+        self.states.shrink()
+        return entries
 
     def peek_or_new(self, key: bytes) -> ReplicaState | None:
         """Return the key's cached state, an empty state if the key is new, or None if a disk read is needed."""
@@ -356,7 +368,7 @@ class Replica:
         state = entry.state
         highest = max(request.record.ballot, request.next_ballot) if type(request) is Accept else request.ballot
         if highest >= self._clock.credible_max:
-            return Unhealthy("Invalid ballot: it is more than a year ahead, so the proposer's clock is wrong")
+            return Unhealthy(_INVALID_BALLOT)
         self._clock.absorb(highest)
         if type(request) is Accept:
             if request.record.weak and request.record.ballot == request.record.version:

@@ -34,7 +34,7 @@ from kvstore.cluster.runtime.ballot_clock import LEAD_MS_MAX
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
-from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
+from kvstore.storage.ballot import NONE, ballot_of, end_of_ms, unix_ms_of
 from kvstore.storage.record import Record
 
 REGISTERS_AT_ONCE = 32
@@ -110,9 +110,9 @@ class BackupRestorer:
             if part.entries or part.is_last:
                 raise SnapshotError(_ALREADY_FINISHED if marker.backup == part.backup else _NOT_BEGUN)
             marker = await self._begin(part, marker)
-        clock.absorb(floor := ballot_of(marker.fence + 1, 0, 0))
+        clock.absorb(ballot_of(marker.fence + 1, 0, 0))
         if not part.entries:
-            await self._raise_promises(floor)
+            await self._raise_promises(end_of_ms(marker.fence))  # Weak writes do not yield to such a promise.
         await self._restore_locks_and_votes(part.entries, marker.fence)
         plain = [entry for entry in part.entries if entry.key[0] or entry.key.startswith(POLICY_AND_HISTORY_KEYS)]
         await self._write_entries(plain, ballots, marker.fence, needs_all)

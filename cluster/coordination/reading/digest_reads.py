@@ -1,9 +1,12 @@
-"""The fast path of strong reads, which checks many keys against another replica in one message.
+"""The fast path of reads of two replicas, which checks many keys against another replica in one message.
 
 A strong read can return once a majority holds the same ballot (protocol/reader.py). Suppose that two replicas are a
 majority, this node is one of them, and its record is on disk. Then the read needs only the ballot of one other replica.
 All reads of one event loop iteration that ask the same replica share one request and one reply. If the ballots differ,
 or the replica is slow, the read falls back to its own protocol run.
+
+A weak read with R = 2 takes the same path. A record is its result if both replicas hold it, and neither has a displaced
+or deferred write that the record lacks.
 
 It is safe that this node reads its own replica first, because both replicas are read after the client's read began and
 before it ended.
@@ -34,7 +37,7 @@ class PendingRead(Protocol):
 
 
 class DigestReads:
-    """Batches the strong reads of one event loop iteration, so each replica confirms its records in one message."""
+    """Batches the reads of one event loop iteration, so each replica confirms its records in one message."""
 
     def __init__(self, context: ProtocolContext) -> None:
         self._context = context

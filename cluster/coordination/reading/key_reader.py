@@ -2,7 +2,7 @@
 
 A strong read asks a majority of the key's replicas. If they disagree, the key's primary runs a read-back proposal,
 which commits the current value. A weak or eventual read returns the newest record among the replicas that it asks.
-protocol/reader.py has the algorithms, and digest_reads.py has the fast path of strong reads. protocol/overlap.py says
+protocol/reader.py has the algorithms, and digest_reads.py has the fast path for two replicas. protocol/overlap.py says
 how a read finds the weak writes that no record shows.
 """
 
@@ -126,9 +126,9 @@ class KeyReader:
         deadline_s = self.context.clock.monotonic_s() + request.timeout_s
         read = _ReadRun(self, topology, request, alive, deadline_s, waits, on_outcome)
         two_are_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
-        if is_strong and two_are_enough and alive[0] == own_id:
+        if two_are_enough and alive[0] == own_id:
             state = self._replica.peek_readable(request.key)
-            reads_all = topology.n == 2
+            reads_all = topology.n == 2 or not is_strong  # A weak read shows deferred writes too.
             if self._displaced.newest and state and self._displaced.is_lacking(request.key, state.record, reads_all):
                 state = None
             if state is not None and not needs_read_back(self.context, state.record):

@@ -31,6 +31,7 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown, WriteOk, WriteOutcome
 from kvstore.cluster.protocol.messages.replication import PeerResult
+from kvstore.cluster.protocol.steps import Replies
 from kvstore.cluster.protocol.writes.weak_write import (
     RestartAbove,
     WeakWrite,
@@ -143,6 +144,7 @@ class WeakWriteRun(HasDeadline):
 
     def _set_record(self, record: Record) -> None:
         self._record = record
+        self._replies: Replies | None = None
         self._protocol = WeakWrite(
             self._key,
             record,
@@ -157,21 +159,26 @@ class WeakWriteRun(HasDeadline):
 
     # -- sending -----------------------------------------------------------------------------------------------------
 
-    def note_sent(self, accepted_by: tuple[str, ...], unreachable: list[int]) -> None:
-        """Record that the write was already sent, which replicas accepted it, and which will never reply."""
-        self._protocol.may_be_applied = True
-        self._protocol.acknowledged_by.update(accepted_by)
-        self._protocol.unreachable = list(unreachable)
+    def note_replies(self, replies: Replies, *, was_sent: bool = True) -> None:
+        """Record the replies that a shared round has received for the write, or that an accept would receive."""
+        self._protocol.note_replies(replies, may_be_elsewhere=was_sent and len(replies) < len(self._node_ids))
+        self._replies = replies
+
+    def is_granted(self, reply: PeerResult) -> bool:
+        return self._protocol.is_granted(reply)
 
     def on_announced(self, reply: PeerResult) -> None:
         """Send the write to all replicas, after the key's primary has replied to it or has failed to reply in time."""
         if not is_certainly_not_accepted(reply, self._record):
-            self.note_sent((), [])
+            self._protocol.may_be_applied = True
         self.send()
 
     def send(self, has_majority: bool = True) -> None:
-        """Send the write to its replicas. Without a majority no primary could merge it, so it does not yield."""
-        steps = self._protocol.run(yielding=has_majority)
+        """Send the write to its replicas, or continue after the replies that were noted.
+
+        Without a majority no primary could merge the write, so it does not yield.
+        """
+        steps = self._protocol.run(yielding=has_majority, replies=self._replies)
         deadline_s = self._write.batch.replica_deadline_s
         driver = ProtocolDriver(
             self._context, self._key, steps, deadline_s, self._on_result, self.on_too_few_acks, self._topology

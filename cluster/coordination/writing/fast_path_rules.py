@@ -92,7 +92,7 @@ class FastPathRules:
     def may_use_ballot(self, key: bytes, ballot: int, topology: Topology, change: Change | Compute) -> bool:
         """Return True if the write may be proposed under this ballot without a full Paxos run."""
         if (request := change.request_id) is None:
-            return True
+            return type(change) is not Merge or ballot > change.record.version
         is_above_watermark = request.created_ms > unix_ms_of(self.watermark_of(key))
         return is_above_watermark and ballot > self.unprepared.lower_bound(key, change, topology)
 
@@ -125,7 +125,7 @@ class FastPathRules:
 
         A put with a request id depends on the stored request log. The shared prepare must be likely to succeed.
         """
-        if (state := self._replica.peek_or_new(key)) is None or type(change) is Merge:
+        if (state := self._replica.peek_or_new(key)) is None:
             return False
         if type(change) is ReadBack:  # A reader usually asks for a read-back because the key's replicas differ.
             return change == READ_BACK and state.record is None

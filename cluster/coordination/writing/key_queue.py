@@ -110,9 +110,12 @@ class KeyQueue(WaitingWrites):
         self.waiting.extendleft(reversed(writes))
         self.deadline_s = min(self.deadline_s, *(write.deadline_s for write in writes))
 
-    def begin_proposal(self, now_s: float) -> None:
-        """Record that the key's next Paxos proposal starts now, and update the average time per write."""
-        if self._proposal_began_s > float("-inf"):
+    def begin_proposal(self, now_s: float, stall_s: float = 0.0) -> None:
+        """Record that the key's next Paxos proposal starts now, and update the average time per write.
+
+        A proposal is not timed if stalled disks, which have just lost `stall_s` seconds, may have held it up.
+        """
+        if self._proposal_began_s > float("-inf") and not 0 < stall_s < 2 * (now_s - self._proposal_began_s):
             took_s = (now_s - self._proposal_began_s) / self.served
             weight = NEWEST_SAMPLE_WEIGHT if self._time_per_write_s else 1.0
             self._time_per_write_s += (took_s - self._time_per_write_s) * weight

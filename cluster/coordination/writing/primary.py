@@ -119,6 +119,8 @@ class Primary:
             key, change = changes[index]
             write = PendingWrite(batch, index, key, change, deadline_s)
             is_simple = type(change) is PutChange and change.fence is None and not change.condition.kind
+            if not is_simple and type(change) is Merge:  # Its ballot must be above the version of its write.
+                self.context.ballots.absorb(change.record.version)
             if not is_simple and (fences := _fences_of(change)) and not batch.is_guarded and guard is not None:
                 guard(write, fences)
                 continue
@@ -172,7 +174,7 @@ class Primary:
         """End the key's running proposal, and start the write that has waited longest for the key."""
         queue = self.queues[key]
         if queue is not None and queue.waiting:
-            queue.begin_proposal(self._now_s())
+            queue.begin_proposal(self._now_s(), self.context.peer_health.disk_stall_s())
             self._tick_batch.add(queue.waiting.popleft())
             return
         del self.queues[key]

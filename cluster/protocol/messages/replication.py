@@ -101,6 +101,8 @@ class AcceptedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3
     """
     unpromised: list[int]
     """The indexes of the writes that the replica accepted without also promising a ballot for the key's next write."""
+    refusals: dict[int, Refused | Unhealthy] = {}
+    """The replies to the skipped writes, by index. A skipped write without one may still be accepted later."""
 
 
 class PromisedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
@@ -114,6 +116,8 @@ class PromisedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
     """For each key, a summary that identifies the replica's record. None if not requested, or if the replica is too
     old.
     """
+    refusals: dict[int, Refused] = {}
+    """The replies to the prepares that conflict with a higher ballot, by index."""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=23):

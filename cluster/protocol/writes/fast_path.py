@@ -3,7 +3,7 @@
 Each function returns the same message that Proposer.run() would send first.
 """
 
-from kvstore.cluster.model.changes import LOWEST_BALLOT, Compute, PutChange, is_unconditional_put
+from kvstore.cluster.model.changes import LOWEST_BALLOT, Compute, Merge, PutChange, is_unconditional_put
 from kvstore.cluster.model.intents import AllowExpiry, TransactionStep, WriteIntent
 from kvstore.cluster.model.locks.state import LOCK_PREFIX
 from kvstore.cluster.model.operations import AtomicOperation
@@ -27,6 +27,8 @@ def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBal
     Sending the accept uses up the ballot. If no majority grants it, the caller must continue with Proposer.resume().
     """
     base = prepared.base
+    if type(change) is Merge:
+        return _merge_accept(key, change, prepared)
     if not isinstance(change, _FAST_PATH_CHANGES):
         return None
     if base is None:
@@ -43,6 +45,16 @@ def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBal
     if type(change) is AllowExpiry:
         next_ballot = NONE  # This is the last write of a transaction record.
     return None if record is None else Accept(key, retries.with_request_log(change, base, record), next_ballot)
+
+
+def _merge_accept(key: bytes, merge: Merge, prepared: PreparedBallot) -> Accept | None:
+    """Like Proposer, ignore a TTL and ask for no next ballot. A full run reports a superseded or purged write."""
+    base = prepared.base
+    version = merge.record.version
+    if prepared.ballot <= version or (base is None and version <= prepared.watermark):
+        return None
+    record = merge.apply(base, prepared.ballot)
+    return None if record is None else Accept(key, retries.with_request_log(merge, base, record), NONE)
 
 
 def may_expire_under(ballot: int, key: bytes, record: Record) -> bool:

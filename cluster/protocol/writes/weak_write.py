@@ -6,7 +6,8 @@ once. It is not resent under another ballot while any replica may have accepted 
 1. Send a yielding accept to all replicas of the key. If enough replicas acknowledge it, the write is done.
 2. A replica may refuse because of a promise, a strong record, or a higher ballot with an older version. In that case,
    have the key's primary propose a Merge (model/changes.py). The primary queues it behind the competing strong writes,
-   and applies it on top of atomic operations that did not see the write.
+   and applies it on top of atomic operations that did not see the write. A coordinator starts here if it sees that its
+   own replica would refuse.
 3. If there is no primary or no majority for the Merge, send the accept again without yielding.
 4. If that accept is refused too, the coordinator stores the write on disk as a displaced write and re-proposes it
    later. The outcome is unknown.
@@ -98,7 +99,7 @@ class WeakWrite:
         self.acknowledged_by: set[str] = set()
         self.may_be_applied = False
         """True if any replica may have the write or may still receive it. The write must then not be reported as not
-        applied. A caller that sends the first accept itself, before run(), must set this.
+        applied. A caller that sends the first accept itself must set this, or call note_replies().
         """
         self.is_displaced = False
         """True if a replica refused the write and the key's primary has not committed it either. The caller must then
@@ -109,11 +110,18 @@ class WeakWrite:
         self.saw_future_version = False
         """True if a replica holds a version so far in the future that it must come from a wrong clock."""
 
-    def run(self, *, yielding: bool = True) -> Generator[Step, Replies, WeakWriteResult]:
-        """Yield the requests of a weak write until it has a result. With `yielding` False, start at step 3."""
+    def run(
+        self, *, yielding: bool = True, replies: Replies | None = None
+    ) -> Generator[Step, Replies, WeakWriteResult]:
+        """Yield the requests of a weak write until it has a result.
+
+        With `yielding` False, start at step 3. With `replies`, which note_replies() must have seen, continue after
+        step 1.
+        """
         attempt = 0
         while True:
-            replies = yield from self._accept(yielding)
+            if replies is None:
+                replies = yield from self._accept(yielding)
             if self._has_quorum:
                 return WriteAcknowledged()
             if self.may_defer and self.is_displaced and not self.saw_future_version:
@@ -136,6 +144,7 @@ class WeakWrite:
             else:
                 attempt += 1
                 yield Backoff(attempt)
+            replies = None
 
     @property
     def _has_quorum(self) -> bool:
@@ -159,18 +168,22 @@ class WeakWrite:
         was_possibly_applied = self.may_be_applied
         self.may_be_applied = True
         accept = Accept(self.key, self.record, NONE, yielding)
-        ends_wait = self._is_decisive if self.may_defer else self.is_acknowledged
-        replies = yield SendRequest(accept, self.needed, grants=ends_wait, hedge=True, wait_for_all=True)
+        replies = yield SendRequest(accept, self.needed, grants=self.is_granted, hedge=True, wait_for_all=True)
+        self.note_replies(replies, may_be_elsewhere=was_possibly_applied or len(replies) < len(self.node_ids))
+        return replies
+
+    def note_replies(self, replies: Replies, *, may_be_elsewhere: bool) -> None:
+        """Count the replies to one accept.
+
+        `may_be_elsewhere` is True if an earlier message, or one without a reply here, may have delivered the write.
+        """
         results = [reply for _, reply in replies]
         self.unreachable = [node_id for node_id, reply in replies if type(reply) is NoReply]
         self.saw_future_version = self.saw_future_version or any(map(self.has_future_version, results))
-        is_nowhere = len(replies) == len(self.node_ids) and all(
-            is_certainly_not_accepted(reply, self.record) for reply in results
-        )
-        self.may_be_applied = was_possibly_applied or not is_nowhere
+        is_nowhere = not may_be_elsewhere and all(is_certainly_not_accepted(reply, self.record) for reply in results)
+        self.may_be_applied = not is_nowhere
         self.acknowledged_by.update(self.name_of(node_id) for node_id, reply in replies if self.is_acknowledged(reply))
         self.is_displaced = self.is_displaced or any(self.needs_merge(reply) for reply in results)
-        return replies
 
     def _merge(self) -> Generator[Step, Replies, ChangeOutcome]:
         was_possibly_applied = self.may_be_applied
@@ -211,8 +224,10 @@ class WeakWrite:
     def is_acknowledged(self, reply: PeerResult) -> bool:
         return is_acknowledged(reply, self.record) and not self.has_future_version(reply)
 
-    def _is_decisive(self, reply: PeerResult) -> bool:
-        """Return True if the reply lets the write be acknowledged, either at once or as a deferred write."""
+    def is_granted(self, reply: PeerResult) -> bool:
+        """Return True if the reply counts toward acknowledging the write, either at once or as a deferred write."""
+        if not self.may_defer:
+            return self.is_acknowledged(reply)
         return type(reply) is Accepted or (type(reply) is Refused and not self.has_future_version(reply))
 
     def needs_merge(self, reply: PeerResult) -> bool:

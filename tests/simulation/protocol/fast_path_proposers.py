@@ -70,9 +70,9 @@ class SummaryComparingProposer(FastPathProposer):
     def run(self) -> Steps:
         is_first = self.is_first
         self.is_first = False
-        if not is_first or isinstance(self.change, Merge | ReadBack) or self.key in self.prepared._ballots:
+        if not is_first or isinstance(self.change, ReadBack) or self.key in self.prepared._ballots:
             return (yield from super().run())
-        ballot = self.new_ballot(NONE)
+        ballot = self.new_ballot(self.change.record.version if isinstance(self.change, Merge) else NONE)
         replies = yield SendRequest(Prepare(self.key, ballot), self.majority, grants=_is_plain)
         summaries = {
             node_id: summary_of(reply.record, reply.watermark) for node_id, reply in replies if _is_plain(reply)

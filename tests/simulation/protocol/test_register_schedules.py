@@ -38,12 +38,33 @@ def test_retried_conditional_write_does_not_supersede_a_newer_weak_write(preset:
     assert is_correct(seed, PRESETS[preset], Rules())
 
 
+class NeverYields(Acceptor):
+    """Treats every promise as one that no proposer will use, which acceptor.is_contended() may wrongly conclude."""
+
+    def may_accept(self, state: ReplicaState, message: Accept) -> bool:
+        return super().may_accept(state, msgspec.structs.replace(message, yielding=False))
+
+
+@pytest.mark.parametrize("preset", [name for name, options in PRESETS.items() if options.weak])
+@with_seeds(5, SEEDS)
+def test_weak_writes_are_safe_without_yielding(preset: str, seeds: range) -> None:
+    for seed in seeds:
+        assert is_correct(seed, PRESETS[preset], Rules(acceptor=NeverYields())), f"{preset}: seed {seed}"
+
+
 # -- mutants, each of which lacks one rule of docs/design/protocol.md ---------------------------------------
 
 
 class AcceptIgnoresPromise(Acceptor):
     def may_accept(self, state: ReplicaState, message: Accept) -> bool:
         return message.record.ballot > state.ballot
+
+
+class UnusedPromiseDoesNotBind(NeverYields):
+    """Accepts a weak write below a promise, instead of only not yielding to that promise."""
+
+    def may_accept(self, state: ReplicaState, message: Accept) -> bool:
+        return message.record.ballot > state.ballot if message.yielding else super().may_accept(state, message)
 
 
 class DuplicateDropsPromise(Acceptor):
@@ -236,6 +257,8 @@ MUTANTS = {
     "relay-ignores-promise": (Rules(relay_acceptor=AcceptIgnoresPromise()), COPIES, 4_000),
     # Two conditional writes both succeed, and one is lost.
     "accept-ignores-promise": (Rules(acceptor=AcceptIgnoresPromise()), COPIES, 4_000),
+    # A weak write lands below a promise, and is lost or appears after a later write.
+    "unused-promise-does-not-bind": (Rules(acceptor=UnusedPromiseDoesNotBind()), WEAK_DELETIONS, 4_000),
     # A read returns a value, and a later read returns the previous one.
     "read-without-write-back": (Rules(strong_read=ReadWithoutWriteBack), COPIES, 4_000),
     # An applied write is reported as failed, or is applied again.

@@ -322,11 +322,9 @@ async def test_coordinator_without_a_replica_sends_full_reads() -> None:
 
 
 @pytest.mark.parametrize(
-    ("replicas", "level", "needed"), [(3, Level.STRONG, 3), (5, Level.STRONG, 3), (3, Level.WEAK, 2)]
+    ("replicas", "level", "needed"), [(3, Level.STRONG, 3), (5, Level.STRONG, 3), (3, Level.WEAK, 3)]
 )
-async def test_digest_read_is_used_only_for_strong_reads_with_a_quorum_of_two(
-    replicas: int, level: Level, needed: int
-) -> None:
+async def test_digest_read_is_used_only_for_a_quorum_of_two(replicas: int, level: Level, needed: int) -> None:
     cluster = await form_cluster(5, replicas=replicas)
     key = next(key for key in MANY_KEYS if 0 in cluster.topology.replicas_of(key))
     assert isinstance(await cluster.put(0, key, b"value", needed=replicas), WriteOk)

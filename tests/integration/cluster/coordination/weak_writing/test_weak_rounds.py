@@ -8,11 +8,13 @@ import pytest
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown, WriteOk, WriteOutcome
-from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, Prepare
-from kvstore.storage.ballot import NONE
+from kvstore.cluster.protocol.acceptor import YIELD_MS
+from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany, Prepare, PrepareMany
+from kvstore.storage.ballot import NONE, ballot_of, end_of_ms
 from kvstore.storage.keyspace import partition_of
+from kvstore.storage.record import Record
 from tests.support import commands
-from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, Cluster, Delivery, form_cluster
+from tests.support.in_process_cluster import MANY_KEYS, PARTITIONS, ROUND_TRIP_S, Cluster, Delivery, form_cluster, until
 from tests.support.message_recorder import RecordedRequests, batched_accepts, record_requests
 from tests.support.tiers import quick_first
 from tests.support.write_requests import WriteRequest
@@ -74,11 +76,95 @@ async def test_each_weak_write_waits_for_its_own_number_of_acks() -> None:
             assert outcome.replicas == ("n0",)
 
 
-async def test_uncached_key_uses_its_own_protocol_run() -> None:
-    cluster = await form_cluster()
+@pytest.mark.parametrize("kind", ["new", "uncached", "stored elsewhere"])
+async def test_key_that_the_coordinator_has_not_cached_shares_a_round(kind: str) -> None:
+    cluster = await form_cluster(4)
+    is_replica = kind != "stored elsewhere"
+    keys = [key for key in MANY_KEYS if (0 in cluster.topology.replicas_of(key)) is is_replica]
+    warning, key = [key for key in keys if partition_of(key, PARTITIONS) == partition_of(keys[0], PARTITIONS)][:2]
+    await cluster.put(0, key if kind == "uncached" else warning, b"before", level=Level.WEAK)
+    await asyncio.sleep(ROUND_TRIP_S)
+    cluster.nodes[0].replica.states.cache.remove(key)
     recorded = record_requests(cluster)
-    assert isinstance(await cluster.put(0, b"first", b"value", level=Level.WEAK), WriteOk)
-    assert request_types(recorded) == {Accept}
+    assert isinstance(await cluster.put(0, key, b"value", level=Level.WEAK, needed=3), WriteOk)
+    assert request_types(recorded) == {AcceptMany}
+    assert cluster.values_on_disk(key).count(b"value") == 3
+
+
+@pytest.mark.parametrize("needed", [1, 2, 3])
+async def test_write_that_a_round_refuses_for_a_future_version_restarts_above_it(needed: int) -> None:
+    cluster = await form_cluster(4)
+    key = cluster.key_without_replica_on(3)
+    await cluster.put(3, key, b"before", level=Level.WEAK, needed=3)
+    ballot = ballot_of(cluster.nodes[3].ballots.now_ms() + 60_000, 0, 0)
+    for node_id in cluster.topology.replicas_of(key):
+        await cluster.send(node_id, Accept(key, Record(ballot, ballot, True, b"afar"), NONE))
+    recorded = record_requests(cluster)
+    outcome = await cluster.put(3, key, b"value", level=Level.WEAK, needed=needed)
+    assert type(recorded[0][1]) is AcceptMany
+    assert isinstance(outcome, WriteOk)
+    assert outcome.version > ballot
+
+
+async def test_refusal_in_a_round_defers_the_write_without_another_accept() -> None:
+    cluster = await form_cluster(4)
+    key = cluster.key_without_replica_on(3)
+    await cluster.put(3, key, b"before", level=Level.WEAK, needed=3)
+    await cluster.put(3, key, b"strong", needed=3)
+    recorded = record_requests(cluster)
+    assert isinstance(await cluster.put(3, key, b"weak", level=Level.WEAK), WriteOk)
+    await until(lambda: cluster.values_on_disk(key).count(b"weak") == 3)
+    assert Accept not in request_types(recorded)
+
+
+@pytest.mark.parametrize("ttl_ms", [0, 600_000])
+@pytest.mark.parametrize("needed", [1, 2])
+async def test_merges_share_their_rounds(needed: int, ttl_ms: int) -> None:
+    cluster = await with_cached_keys()
+    for key in KEYS:
+        await cluster.put(0, key, b"strong", needed=3, ttl_ms=ttl_ms)
+    recorded = record_requests(cluster)
+    assert all(isinstance(outcome, WriteOk) for outcome in await put_all_weak(cluster, needed=needed))
+    await until(lambda: all(cluster.values_on_disk(key) == [b"new"] * 3 for key in KEYS))
+    assert not request_types(recorded) & {Accept, Prepare}
+    assert len(recorded) < 2 * len(KEYS)
+
+
+async def test_primary_learns_the_promise_of_a_replica_that_refuses_in_a_round() -> None:
+    cluster = await with_cached_keys()
+    key = cluster.key_with_primary(0)
+    promised = ballot_of(cluster.nodes[0].ballots.now_ms() + 5_000, 0, 1)
+    await cluster.send(2, Prepare(key, promised))
+    await cluster.put(0, key, b"first")
+    await asyncio.sleep(ROUND_TRIP_S)
+    assert cluster.nodes[0].ballots.next_ballot() > promised
+
+
+@pytest.mark.parametrize(("age_ms", "yields"), [(YIELD_MS - 2_000, True), (YIELD_MS + 2_000, False)])
+async def test_weak_write_yields_only_to_a_promise_that_a_primary_may_still_use(age_ms: int, yields: bool) -> None:
+    cluster = await form_cluster()
+    key = cluster.key_with_primary(0)
+    await cluster.put(0, key, b"strong", needed=3)
+    await asyncio.sleep(age_ms / 1000)
+    recorded = record_requests(cluster)
+    assert isinstance(await cluster.put(0, key, b"weak", level=Level.WEAK, needed=3), WriteOk)
+    assert (PrepareMany in request_types(recorded)) is yields
+    assert cluster.values_on_disk(key) == [b"weak"] * 3
+
+
+@pytest.mark.parametrize("cause", ["restore", "purge"])
+async def test_weak_write_of_a_new_key_does_not_yield_to_a_whole_partition(cause: str) -> None:
+    cluster = await form_cluster()
+    key = cluster.key_with_primary(0)
+    partition, now_ms = partition_of(key, PARTITIONS), cluster.nodes[0].ballots.now_ms()
+    for node in cluster.nodes:
+        if cause == "restore":
+            node.replica.partitions.raise_promise(partition, end_of_ms(now_ms + 500))
+        else:
+            node.replica.partitions.raise_watermark(partition, ballot_of(now_ms - 1_000, 0, 0))
+    recorded = record_requests(cluster)
+    assert isinstance(await cluster.put(0, key, b"weak", level=Level.WEAK, needed=3), WriteOk)
+    assert [type(request) for _, request in recorded] == [AcceptMany] * 2
 
 
 async def test_weak_write_avoids_the_fast_path_when_a_strong_proposer_may_be_active() -> None:

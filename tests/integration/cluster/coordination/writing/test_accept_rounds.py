@@ -32,6 +32,7 @@ from kvstore.cluster.protocol.messages.replication import (
     Prepare,
     PrepareMany,
     ReadRecord,
+    Refused,
 )
 from kvstore.cluster.write_path.batch import batch_of_one
 from kvstore.storage.ballot import NONE
@@ -158,7 +159,8 @@ async def test_replica_reports_skipped_accepts_and_unpromised_next_ballots() -> 
     await cluster.send(1, Prepare(promised, higher))
     await cluster.send(1, Accept(duplicate, sent[3].record, NONE))
     await cluster.send(1, Prepare(duplicate, higher))
-    assert await cluster.send(1, AcceptMany(sent)) == AcceptedMany([2], [3])  # type: ignore[arg-type]
+    refusal = Refused(higher, NONE, NONE, False)
+    assert await cluster.send(1, AcceptMany(sent)) == AcceptedMany([2], [3], {2: refusal})
     on_disk = {key: cluster.values_on_disk(key)[1] for key in (plain, uncached, promised, duplicate)}
     assert on_disk == {plain: b"value", uncached: b"value", promised: None, duplicate: b"value"}
 

@@ -378,12 +378,14 @@ async def test_replica_decides_batched_accepts_exactly_as_single_accepts(seed: i
             sent.append(Accept(random.choice(keys), Record(ballot, ballot, weak, b"%d" % ballot), next_ballot, weak))
         skipped = []
         unpromised = []
+        refusals = {}
         for index, accept in enumerate(sent):
             reply = await cluster.send(2, AcceptMany([accept]))  # type: ignore[arg-type]
             assert isinstance(reply, AcceptedMany)
             skipped += [index] * len(reply.skipped)
             unpromised += [index] * len(reply.unpromised)
-        assert await cluster.send(1, AcceptMany(sent)) == AcceptedMany(skipped, unpromised)  # type: ignore[arg-type]
+            refusals |= {index: reply.refusals[0]} if reply.skipped else {}
+        assert await cluster.send(1, AcceptMany(sent)) == AcceptedMany(skipped, unpromised, refusals)
         assert await disk_contents(together) == await disk_contents(alone)
 
 
