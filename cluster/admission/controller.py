@@ -15,6 +15,8 @@ short:
   limit is adjusted again once it has had time to take effect, and is lifted when it has not been needed for a while.
 - Timeouts. A request that timed out counts as queueing delay if other requests are slow too, or if none succeeds. If
   the others are fast, the request hung on something that does not affect them.
+- Stalled disks. The time for which the disks of a quorum have stalled is no queueing delay, and is left out. Otherwise
+  a node would reject requests just when the disks are back.
 
 If no request finishes at all, the controller has no evidence and does nothing. The cause is then a lost quorum or a
 paused peer, which other code handles.
@@ -96,6 +98,7 @@ class AdmissionController:
         *,
         target_s: float = TARGET_S,
         lag_s: Callable[[], float] = lambda: 0.0,
+        stall_s: Callable[[], float] = lambda: 0.0,
         bytes_in_flight: Callable[[], int] = lambda: 0,
     ) -> None:
         """Create the controller.
@@ -103,10 +106,12 @@ class AdmissionController:
         Args:
             target_s: The delay to aim for.
             lag_s: Returns how long a request currently waits before the event loop notices it.
+            stall_s: Returns how long stalled disks have just held up requests.
             bytes_in_flight: Returns the total size of the bodies of the requests in flight.
         """
         self._target_s = target_s
         self._lag_s = lag_s
+        self._stall_s = stall_s
         self._bytes_in_flight = bytes_in_flight
         self.in_flight = 0
         self.rejected = 0
@@ -232,6 +237,8 @@ class AdmissionController:
             return
         self._sampled_s = now_s
         took_s = total_s / count
+        if took_s > self._target_s:
+            took_s = max(took_s - self._stall_s(), self._target_s)
         began_s = now_s - took_s
         group = GROUP
         if took_s > self._target_s and self.in_flight <= COUNT_MIN:

@@ -88,9 +88,8 @@ class NodeServices:
         up = sorted(topology.by_node_id.keys() & set(node_ids) - down)
         hung = [node_id for node_id in up if self.context.peer_health.sickness_of(node_id) is Sickness.HUNG_DISK]
         flags_by_name = ((topology.name_of(node_id), flags.get(node_id, HealthFlag(0))) for node_id in up)
-        return describe_unhealthy(
-            flags_by_name, topology.names(down), topology.names(hung), topology.names(with_read_errors)
-        )
+        stalled = self.context.peer_health.stalled_disks.keys() & up
+        return describe_unhealthy(flags_by_name, *map(topology.names, (down, hung, with_read_errors, stalled)))
 
     def are_all_members_up(self) -> bool:
         return not self.down_members(self.topology())

@@ -130,6 +130,8 @@ class PeerHealth:
         """The most recent health flags of each peer, by node id."""
         self.delays: dict[int, Delays | None] = {}
         """The most recent delays of each peer, by node id."""
+        self.stalled_disks: dict[int, float] = {}
+        """The seconds for which each member's disk has just stalled, if no quorum could do without such a disk."""
         self.has_read_errors: dict[int, bool] = {}
         """Whether a disk read has recently failed on each peer, by node id."""
         self.highest_ballots: dict[int, int] = {}
@@ -179,6 +181,10 @@ class PeerHealth:
             self.has_read_errors.pop(node_id, None)
             self.highest_ballots.pop(node_id, None)
             self.sick.pop(node_id, None)
+
+    def disk_stall_s(self) -> float:
+        """Return how long stalled disks have just held up some writes, or 0. That time was not spent in a queue."""
+        return max(self.stalled_disks.values(), default=0.0)
 
     def sickness_of(self, node_id: int) -> Sickness:
         return self.sick.get(node_id, Sickness.NONE)

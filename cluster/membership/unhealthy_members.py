@@ -22,6 +22,7 @@ def describe_unhealthy(
     down: Collection[str],
     hung: Collection[str],
     with_read_errors: Collection[str] = (),
+    stalled: Collection[str] = (),
 ) -> str:
     """Return a text such as "n1, n2: full disk; n3: unreachable", or "" if all members that are up are healthy."""
     names_by_cause: defaultdict[str, list[str]] = defaultdict(list)
@@ -31,6 +32,8 @@ def describe_unhealthy(
         for flag in shown & WRITE_BLOCKING_FLAGS:
             is_hung = flag is HealthFlag.STUCK and name in hung
             names_by_cause["hung disk" if is_hung else _CAUSES.get(flag, "unhealthy")].append(name)
+        if name in stalled and name not in hung:
+            names_by_cause["stalled disk"].append(name)
         if name in with_read_errors:
             names_by_cause["disk reads fail"].append(name)
     if names_by_cause and down:

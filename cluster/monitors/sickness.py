@@ -18,6 +18,7 @@ from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.sickness import (
     DISK_DELAY_S_MIN,
     SICKNESS_DESCRIPTIONS,
+    STALLED_COMMIT_S,
     Sickness,
     SicknessJudge,
     is_much_slower,
@@ -107,10 +108,29 @@ class SicknessMonitor:
         self._peers, self._checked_s = peers, now_s
         others = [peer_health.delays[node_id] for node_id in peers if node_id in peer_health.delays]
         self._judge.judge(now_s, others, peer_health.distances.longest_s(peers), self._is_needed)
+        peer_health.stalled_disks = self._stalled_disks(now_s)
         if self._judge.sickness is not peer_health.own_sickness:
             self._change = services.tasks.keep_running(self._change, self._announce, "announce a change of sickness")
         if self._is_probe_due(now_s, others) and not services.health.flags & ~HealthFlag.STUCK:
             self.probe_disk()
+
+    def _stalled_disks(self, now_s: float) -> dict[int, float]:
+        services, peer_health = self._services, self._peer_health
+        delays_s = {node_id: d.disk_ms / 1000 for node_id, d in peer_health.delays.items() if d is not None}
+        delays_s[services.node_id] = self._judge.disk_delay_s(now_s)
+        is_alive = services.context.transport.is_alive
+        stalled = {node_id for node_id, delay_s in delays_s.items() if delay_s >= STALLED_COMMIT_S}
+        stalled = {node_id for node_id in stalled if node_id == services.node_id or is_alive(node_id)}
+        if not stalled:
+            return {}
+        topology = services.topology()
+        others = set(peer_health.writable(list(topology.by_node_id))) - stalled
+        return {
+            node_id: delays_s[node_id]
+            for node_ids, votes in zip(topology.replica_ids, topology.votes, strict=True)
+            if votes(others.intersection(node_ids)) < topology.majority
+            for node_id in stalled.intersection(node_ids)
+        }
 
     def _was_alive_in_stall(self, node_id: int) -> bool:
         """Judge a peer after a stall of this node, when all peers seem to be down until their messages are read."""

@@ -59,7 +59,7 @@ class ForwardHandler:
         self._now_s = services.context.clock.monotonic_s
         self._ticks = services.context.ticks
         self._confirms_with = partial(confirms_with, services)
-        self.admission = AdmissionController()
+        self.admission = AdmissionController(stall_s=services.context.peer_health.disk_stall_s)
         self._is_closed = False
 
     def close(self) -> None:

@@ -100,7 +100,7 @@ class HttpServer:
         if connections < config.connections_max:
             requests_max = min(requests_max, max(int(REQUESTS_SHARE * connections), 1))
         overload = OverloadController(
-            requests_max, connections, sockets_max(), bodies, lag, lambda: self._listener.opened
+            requests_max, connections, sockets_max(), bodies, lag, lambda: self._listener.opened, view.disk_stall_s
         )
         audit = AuditLog(config.audit_log) if config.audit_log else None
         tasks = Tasks()

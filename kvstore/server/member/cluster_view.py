@@ -163,12 +163,17 @@ class ClusterView:
         cluster = self._cluster
         if for_s < OUTAGE_SHOWS_S or self.topology.change is not None or cluster.broken_links():
             return False
+        if self.disk_stall_s() >= for_s / 2:
+            return False
         return not self._members_with_read_errors() and all(
             cluster.peer_health.is_writable(node_id)
             and node_id not in cluster.peer_health.sick
             and (node_id == self.node_id or not cluster.transport.is_quiet(node_id))
             for node_id in self.topology.by_node_id
         )
+
+    def disk_stall_s(self) -> float:
+        return self._cluster.peer_health.disk_stall_s()
 
     def outage_start(self, name: str) -> tuple[int, bool] | None:
         """Return since when in Unix ms a member has been unreachable, and whether this node ever reached it before."""

@@ -106,15 +106,20 @@ class OverloadController:
         bodies: BodyReader,
         lag: LoopLagMonitor,
         connections_opened: Callable[[], int],
+        stall_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
-        """Create the controller. `connections_opened` returns how many connections the node has accepted so far."""
+        """Create the controller.
+
+        `connections_opened` returns how many connections the node has accepted so far, and `stall_s` how long stalled
+        disks have just held up requests.
+        """
         self._requests_max = requests_max
         self.lag = lag
         self.intake = Intake(lambda: self.reads.is_overloaded or self.writes.is_overloaded)
         self.connection_intake = Intake(feeds=self.intake)
         """New connections have a credit of their own, so that they cannot delay the responses that would free old ones.
         """
-        controller = partial(AdmissionController, lag_s=lambda: lag.lag_s)
+        controller = partial(AdmissionController, lag_s=lambda: lag.lag_s, stall_s=stall_s)
         self.reads = controller()
         self.writes = controller(bytes_in_flight=lambda: bodies.bytes_in_flight + bodies.bytes_expected)
         self.locks = controller()
