@@ -82,12 +82,14 @@ class Tasks:
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
+    def spawn(self, work: Coroutine[Any, Any, Any], name: str, *, is_eager: bool = False) -> asyncio.Task[Any]:
         """Start `work` as a background task. If the task fails, the error is logged with `name`.
 
         Pass functions to `work`, not coroutines. If the task is cancelled before it starts, nothing would await them.
+        With `is_eager`, the work runs until its first wait before this returns.
         """
-        task = asyncio.get_running_loop().create_task(work, name=name)
+        loop = asyncio.get_running_loop()
+        task = asyncio.Task(work, name=name, eager_start=True) if is_eager else loop.create_task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
         return task

@@ -161,9 +161,16 @@ class Metrics(Collector):
         ProcessCollector(registry=self._registry)
 
     def count_request(
-        self, method: str, level: str, status: int, operation: str, operation_status: int, seconds: float | None
+        self,
+        method: str,
+        level: str,
+        status: int,
+        operation: str,
+        operation_status: int,
+        seconds: float | None,
+        count: int = 1,
     ) -> None:
-        """Count a finished HTTP request.
+        """Count a finished HTTP request, or `count` equal ones that have no latency.
 
         `level` is empty if the request has no consistency level. `operation_status` is 0 unless the operation counts
         under another status than its response has. `seconds` is None if the duration is not latency, such as a wait for
@@ -173,7 +180,7 @@ class Metrics(Collector):
         if series is None:
             name = method if method in METHODS else "other"
             series = self._series.setdefault((name, level, status, operation, operation_status), LatencySeries())
-        series.count += 1
+        series.count += count
         if seconds is not None:
             series.observe(seconds)
 

@@ -91,7 +91,8 @@ def kvstore_requests_refused(http: HttpParts) -> ValuesByLabel:
 
 @gauge("The number of rejections whose response the node is delaying.")
 def kvstore_refusals_held(http: HttpParts) -> float:
-    return http.service.overload.rejection_delay.delayed_count
+    delay = http.service.overload.rejection_delay
+    return delay.delayed_count + delay.cached_count
 
 
 @gauge("The current delay of overload rejections. Above 0, clients are ignoring `Retry-After`.")

@@ -72,6 +72,19 @@ def test_hung_disk_blocks_no_key_and_is_named_everywhere(cluster):
 
 
 @pytest.mark.extended
+def test_timeout_names_the_disks_if_all_of_them_stall(cluster):
+    with clients_for(cluster) as clients:
+        n1 = clients["n1"]
+        until_ok(lambda: n1.put("key", b"old", w="all"))
+        for disk in cluster.disks.values():
+            disk.hang()
+        response = n1.put("key", b"new", timeout="3s")
+        assert response.status >= 500
+        assert b"stalled disk" in response.body
+        assert b"too busy" not in response.body
+
+
+@pytest.mark.extended
 def test_slow_disk_steps_aside_and_returns_when_it_is_well(cluster):
     with clients_for(cluster) as clients, kvstore.connect(cluster.endpoints, timeout=30, routing=False) as application:
         n2 = clients["n2"]

@@ -9,14 +9,17 @@ one queue for each client address and kind of request, and the queues take turns
 never waits behind a flood, and neither does another machine's request.
 
 A queue that has stood for too long serves its newest request first, whose client is still waiting, and rejects its
-oldest (Maurer, "Fail at Scale", 2015). A connection has at most one entry, so the connection limit bounds the queues.
+oldest (Maurer, "Fail at Scale", 2015). For a while it then *sheds*: it starts its requests in waves, which share larger
+batches, and rejects the others on arrival. That is cheaper, and frees a connection before its client opens another.
+
+A connection has at most one entry, so the connection limit bounds the queues.
 """
 
 import asyncio
 import math
 import re
 from collections import deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Collection, Hashable
 from typing import Protocol
 
 from kvstore.cluster.admission.controller import BURST
@@ -50,6 +53,25 @@ That client is probably about to give up and connect again, so starting the olde
 """
 BURST_S = 2.0
 """Up to BURST waiting requests count as a burst, which drains by itself, until requests have waited for this long."""
+SHEDDING_S = 1.0
+"""How long a queue sheds after it has rejected an overdue request, unless it runs empty."""
+WAVE_ITERATIONS = 4
+"""A queue that sheds starts requests in one of this many iterations, with the credit of them all."""
+SPARE_REQUESTS = 8
+"""Such a queue holds this many requests besides those of the next wave, so that it does not run empty."""
+WAITING_CONNECTIONS_MAX = 200
+"""Clients are short of connections if more new ones than this wait for their turn, and further ones keep arriving."""
+ARRIVING_CONNECTIONS_MAX = 4
+"""Up to this many new connections in an iteration are normal turnover."""
+SLOWER_WHILE_CONNECTING = 1.5
+"""The credit of new connections shrinks only if iterations exceed ITERATION_S by this factor. Then the node cannot even
+reject all requests, and more connections would only delay the renewals.
+"""
+SPARE_CONNECTIONS_CREDIT = 24
+"""The credit of new connections while requests wait too, and clients are not short of connections."""
+
+VITAL_KINDS = ("lease", "health")
+"""The queues of these kinds never shed, because their requests are not rejected."""
 
 _LEASE_MARKS = (b"kv-renewal", b"kv-registration", b"kv-lock-token", b'["put","/v1/locks/', b'["delete","/v1/locks/')
 """The headers of renewals and releases, and the renewal or release of a lock within POST /v1/calls."""
@@ -77,30 +99,44 @@ def kind_of(data: bytes) -> str | None:
     return None if (start := _KINDS.match(data)) is None else start.lastgroup
 
 
-class Intake:
-    def __init__(self, is_overloaded: Callable[[], bool] = lambda: False, feeds: Intake | None = None) -> None:
-        """While `is_overloaded` returns True, nothing counts as a burst.
+class _Queue(deque[tuple[float, Arrival]]):
+    sheds_until_s = 0.0
+    may_shed = False
 
-        `feeds` is the intake in which the started work waits next. While that one is more than an iteration behind,
-        this one gets the least credit. Otherwise a node would start connections faster than it answers them, and their
-        clients would give up and connect again for as long as the flood lasts.
-        """
-        self._feeds = feeds
+
+class Intake:
+    def __init__(self, is_overloaded: Callable[[], bool] = lambda: False) -> None:
+        """While `is_overloaded` returns True, nothing counts as a burst."""
         self._is_overloaded = is_overloaded
         self.full_credit = CREDIT
+        self.is_yielding = False
+        """True while clients are short of connections. A rejection frees one, and leaves time to start others."""
         self._served_s = 0.0
+        self._iteration_s = 0.0
+        """A moving average, which evens out the waves."""
+        self._iterations_to_wave = 0
         self.credit = CREDIT
         """New work may start while this is positive, and subtracts its cost. Otherwise it must call wait()."""
         self.waiting = 0
-        self._queues: dict[Hashable, deque[tuple[float, Arrival]]] = {}
+        self._queues: dict[Hashable, _Queue] = {}
         self._turns: deque[Hashable] = deque()
         self._waiting_since_s: float | None = None
         self._loop = asyncio.get_running_loop()
 
-    def wait(self, queue_name: Hashable, arrival: Arrival) -> None:
+    def is_full(self, queue_name: Hashable) -> bool:
+        """Return True if a further request should be treated as overdue at once, instead of waiting in this queue."""
+        if (queue := self._queues.get(queue_name)) is None or not queue.may_shed:
+            return False
+        if self.is_yielding:
+            return len(queue) >= SPARE_REQUESTS
+        wave = WAVE_ITERATIONS * self.full_credit / REQUEST_COST if self._iterations_to_wave == 1 else 0
+        return self._served_s < queue.sheds_until_s and len(queue) >= wave + SPARE_REQUESTS
+
+    def wait(self, queue_name: Hashable, arrival: Arrival, *, may_shed: bool = False) -> None:
         """Give the arrival its turn in a later event loop iteration."""
         if (queue := self._queues.get(queue_name)) is None:
-            queue = self._queues[queue_name] = deque()
+            queue = self._queues[queue_name] = _Queue()
+            queue.may_shed = may_shed
             self._turns.append(queue_name)
         queue.append((self._loop.time(), arrival))
         self.waiting += 1
@@ -116,6 +152,9 @@ class Intake:
         is_burst = self.waiting <= BURST and now_s - self._waiting_since_s < BURST_S
         overdue_s = -math.inf if is_burst and not self._is_overloaded() else now_s - OVERDUE_S
         turns = self._turns
+        resting = self._resting_queues()
+        if resting:
+            turns = self._turns = deque(name for name in turns if name not in resting)
         while turns and self.credit > 0:
             queue = self._queues[name := turns.popleft()]
             self._serve_one(queue, overdue_s)
@@ -123,18 +162,34 @@ class Intake:
                 turns.append(name)
             else:
                 del self._queues[name]
+        if resting:
+            turns.extend(resting)
+            self.credit = 0  # Otherwise their further requests would start at once.
         if turns:
             self._loop.call_soon(self._serve)
         else:
-            self._waiting_since_s = None
+            self._on_drained()
+
+    def _resting_queues(self) -> Collection[Hashable]:
+        """Return the queues that wait for their next wave. If that is now, add its credit instead."""
+        self._iterations_to_wave = (self._iterations_to_wave - 1) % WAVE_ITERATIONS
+        shedding = {name: None for name, queue in self._queues.items() if self._served_s < queue.sheds_until_s}
+        if self.is_yielding or not shedding:
+            return ()
+        if self._iterations_to_wave:
+            return shedding
+        self.credit *= WAVE_ITERATIONS
+        return ()
+
+    def _on_drained(self) -> None:
+        self._waiting_since_s = None
 
     def _refill(self, iteration_s: float) -> None:
-        factor = ITERATION_S / min(max(iteration_s, ITERATION_S / CREDIT_STEP_MAX), ITERATION_S * CREDIT_STEP_MAX)
+        self._iteration_s += (iteration_s - self._iteration_s) / WAVE_ITERATIONS
+        factor = ITERATION_S / min(max(self._iteration_s, ITERATION_S / CREDIT_STEP_MAX), ITERATION_S * CREDIT_STEP_MAX)
         self.credit = self.full_credit = min(max(round(self.full_credit * factor), CREDIT_MIN), CREDIT)
-        if self._feeds is not None and self._feeds.waiting > self._feeds.full_credit:
-            self.credit = CREDIT_MIN
 
-    def _serve_one(self, queue: deque[tuple[float, Arrival]], overdue_s: float) -> None:
+    def _serve_one(self, queue: _Queue, overdue_s: float) -> None:
         """Start one request of a queue. First spend as much credit on rejecting those from before `overdue_s`."""
         credit_left = self.credit - ARRIVAL_COST - REQUEST_COST
         while queue and queue[0][0] < overdue_s and self.credit > credit_left:
@@ -142,8 +197,41 @@ class Intake:
             if since_s > overdue_s - PASSED_OVER_S and not oldest.is_cheap_to_reject():
                 break
             self.waiting -= 1
+            if queue.may_shed:
+                queue.sheds_until_s = self._served_s + SHEDDING_S
             call_safely(queue.popleft()[1].take_turn, True)
         if queue:
             self.waiting -= 1
             _, arrival = queue.pop() if queue[0][0] < overdue_s else queue.popleft()
             call_safely(arrival.take_turn, False)
+
+
+class ConnectionIntake(Intake):
+    """The intake of new connections, whose requests then wait in the intake `requests`.
+
+    A flood of clients that connect whenever they have no idle connection feeds itself, until enough connections are
+    reused. So new ones start at full speed while they keep arriving, and requests yield to them. Once the arrivals
+    stop, the clients have enough, and the connections that still wait may not take the time of the requests.
+    """
+
+    def __init__(self, requests: Intake) -> None:
+        super().__init__()
+        self._requests = requests
+        self._arrivals = 0
+
+    def wait(self, queue_name: Hashable, arrival: Arrival, *, may_shed: bool = False) -> None:
+        self._arrivals += 1
+        super().wait(queue_name, arrival, may_shed=may_shed)
+
+    def _refill(self, iteration_s: float) -> None:
+        requests = self._requests
+        requests.is_yielding = self.waiting > WAITING_CONNECTIONS_MAX and self._arrivals > ARRIVING_CONNECTIONS_MAX
+        self._arrivals = 0
+        are_spare = not requests.is_yielding and requests.waiting >= SPARE_REQUESTS
+        super()._refill(iteration_s / SLOWER_WHILE_CONNECTING)
+        if are_spare:
+            self.credit = SPARE_CONNECTIONS_CREDIT
+
+    def _on_drained(self) -> None:
+        super()._on_drained()
+        self._requests.is_yielding = False

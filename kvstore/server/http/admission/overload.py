@@ -30,7 +30,7 @@ from kvstore.api.paths import REGISTRATION
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.http.admission import bulk_pacing
-from kvstore.server.http.admission.intake import PAGE_COST, REQUEST_COST, Intake
+from kvstore.server.http.admission.intake import PAGE_COST, REQUEST_COST, ConnectionIntake, Intake
 from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.rejection_delay import RejectionDelay
 from kvstore.server.http.parsing.bodies import BodyReader
@@ -59,10 +59,8 @@ still connect to release their locks.
 """
 PARKED_SHARE = 0.95
 """The fraction of the client sockets that watches and lock waiters may use together. Neither ends by itself soon."""
-WAITING_CONNECTIONS_MAX = 200
-"""While more new connections than this wait for their turn, the node admits only YIELDING_COUNT requests of a kind.
-"""
 YIELDING_COUNT = 24
+"""While clients are short of connections (intake.py), the node admits only this many requests of a kind."""
 HOT_S = 0.05
 """After a key's primary has rejected a write as overloaded, this node rejects writes to that key itself for at most
 this long.
@@ -116,7 +114,7 @@ class OverloadController:
         self._requests_max = requests_max
         self.lag = lag
         self.intake = Intake(lambda: self.reads.is_overloaded or self.writes.is_overloaded)
-        self.connection_intake = Intake(feeds=self.intake)
+        self.connection_intake = ConnectionIntake(self.intake)
         """New connections have a credit of their own, so that they cannot delay the responses that would free old ones.
         """
         controller = partial(AdmissionController, lag_s=lambda: lag.lag_s, stall_s=stall_s)
@@ -186,10 +184,7 @@ class OverloadController:
         return admission
 
     def _must_yield_to_connections(self, admission: AdmissionController) -> bool:
-        """Return True while clients are short of connections. A rejection frees one at once, and leaves time to start
-        others. A client that waits too long for its response would open yet another.
-        """
-        return self.connection_intake.waiting > WAITING_CONNECTIONS_MAX and admission.in_flight >= YIELDING_COUNT
+        return self.intake.is_yielding and admission.in_flight >= YIELDING_COUNT
 
     def _reject_unless_renewal(
         self, kind: str, headers: Headers, now_s: float, reason: str, rejection: OverloadRejection
@@ -201,13 +196,16 @@ class OverloadController:
         raise rejection
 
     def rejects_again(self, admission: AdmissionController, now_s: float, is_overdue: bool) -> bool:
-        """Return whether another request of this kind can be rejected at once, and count the rejection if so."""
+        """Return whether another request of this kind is rejected too, and count the rejection if so."""
         is_overdue = is_overdue or self._must_yield_to_connections(admission)
-        if self.rejection_delay.delay_s or not (is_overdue or admission.is_full(now_s)):
+        if not (is_overdue or admission.is_full(now_s)):
             return False
-        self.rejected["queue" if is_overdue else "slow"] += 1
-        self.rejection_delay.on_rejection(now_s)
+        self.count_rejections("queue" if is_overdue else "slow", now_s)
         return True
+
+    def count_rejections(self, reason: str, now_s: float, count: int = 1) -> None:
+        self.rejected[reason] += count
+        self.rejection_delay.on_rejection(now_s, count)
 
     def note_hot_key(self, key: bytes, wait_s: float, timeout_s: float) -> None:
         """Record that the key's primary rejected an unconditional write, which would have waited `wait_s` seconds.

@@ -137,16 +137,18 @@ class RejectionDelay:
         """The rejected requests per second before the node last started to delay its 503 responses."""
         self.delayed_count = 0
         """The number of responses that are being delayed now. The code that delays them updates this count."""
+        self.cached_count = 0
+        """The number of further such responses that came from the cache, and so belong to no request in flight."""
         self.delay_s = 0.0
         self._enter(_Stage.IMMEDIATE, 0.0)
 
-    def on_rejection(self, now_s: float) -> float:
-        """Count a rejected request, and return the seconds by which its response should be delayed."""
+    def on_rejection(self, now_s: float, count: int = 1) -> float:
+        """Count rejected requests, and return the seconds by which a response should be delayed."""
         if now_s >= self._ends_s:
             self._close_window(now_s)
         elif self._stage is _Stage.TRIAL and self._opened > OPENED_PER_S_MAX * WINDOW_S:
             self._give_up(now_s)  # Every further connection would slow down the requests that the node serves.
-        self._rejections += 1
+        self._rejections += count
         return self.delay_s
 
     def _enter(self, stage: _Stage, delay_s: float) -> None:

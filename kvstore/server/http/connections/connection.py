@@ -22,7 +22,8 @@ from aiohttp import web
 from kvstore.api.connections.half_close import HalfCloseHandler
 from kvstore.api.connections.slow_readers import StalledReaderTimer
 from kvstore.api.headers.user_agent import USER_AGENT
-from kvstore.server.http.admission.intake import ARRIVAL_COST, PARSER_COST, kind_of
+from kvstore.server.http.admission.intake import ARRIVAL_COST, PARSER_COST, VITAL_KINDS, kind_of
+from kvstore.server.http.admission.repeated_rejections import Rejection
 from kvstore.server.http.connections.framing import request_size, split_pipelined
 from kvstore.server.http.connections.header_cache import HeaderCache
 from kvstore.server.http.connections.send_buffers import SendBufferBudget
@@ -94,6 +95,7 @@ class ServerConnection(HalfCloseHandler):
         )
         self.dispatcher = dispatcher
         self.intake = dispatcher.service.overload.intake
+        self.repeated = dispatcher.repeated_rejections
         self.waiting_bytes = b""
         """The start of the next request, while it waits for its turn."""
         self.header_cache = header_cache
@@ -209,23 +211,43 @@ class ServerConnection(HalfCloseHandler):
             self.intake.credit > 0 or self.aiohttp_busy or self.fast_path_busy or not 0 < len(data) <= WAITING_BYTES_MAX
         ):
             self.handle_bytes(data)
+        elif self.repeated.known and (response := self.repeated.response_to(self.client_info.address, data)):
+            if (transport := self.transport) is not None and not transport.is_closing():
+                transport.write(response)
+                self.idle_since_s = self.loop_time()
+                self.fast_path_busy = self.writing_paused
         else:
-            self.waiting_bytes = data
-            self.intake.wait((self.client_info.address, kind_of(data)), self)
+            self.wait_or_reject(data)
+
+    def wait_or_reject(self, data: bytes) -> None:
+        self.waiting_bytes = data
+        address, kind = queue_name = self.client_info.address, kind_of(data)
+        if not self.intake.is_full(queue_name):
+            self.intake.wait(queue_name, self, may_shed=kind not in VITAL_KINDS)
+        elif (rejection := self.handle_waiting(is_overdue=True)) is not None:
+            self.repeated.add(address, data, rejection)
 
     def take_turn(self, is_overdue: bool) -> None:
-        """Handle the bytes that have waited, unless the client has given up."""
+        self.handle_waiting(is_overdue)
+
+    def handle_waiting(self, is_overdue: bool) -> Rejection | None:
+        """Handle the bytes that have waited, unless the client has given up. Return what handle_bytes() returns."""
         data, self.waiting_bytes = self.waiting_bytes, b""
-        if data and self.transport is not None and not self.transport.is_closing():
-            self.client_info.is_overdue = is_overdue
-            self.handle_bytes(data)
-            self.client_info.is_overdue &= self.aiohttp_busy  # aiohttp admits its request in a later iteration.
+        if not data or self.transport is None or self.transport.is_closing():
+            return None
+        self.client_info.is_overdue = is_overdue
+        rejection = self.handle_bytes(data)
+        self.client_info.is_overdue &= self.aiohttp_busy  # aiohttp admits its request in a later iteration.
+        return rejection
 
     def is_cheap_to_reject(self) -> bool:
         return True
 
-    def handle_bytes(self, data: bytes) -> None:
-        """Handle bytes directly if they are one request with cached headers, or else pass them to aiohttp."""
+    def handle_bytes(self, data: bytes) -> Rejection | None:
+        """Handle bytes directly if they are one request with cached headers, or else pass them to aiohttp.
+
+        Return the response if it is a rejection that may be repeated.
+        """
         if data:
             self.intake.credit -= ARRIVAL_COST
             if not self.has_received_data:
@@ -237,8 +259,7 @@ class ServerConnection(HalfCloseHandler):
                 if request_and_body is not None:
                     self.fast_path_busy = True
                     self.fast_request = request_and_body[0]
-                    self.dispatcher.dispatch_fast(*request_and_body, self.client_info, self.on_fast_response)
-                    return
+                    return self.dispatcher.dispatch_fast(*request_and_body, self.client_info, self.on_fast_response)
             self.intake.credit -= PARSER_COST
             if not self.has_started_aiohttp and self.transport is not None:
                 self.has_started_aiohttp = True
@@ -248,6 +269,7 @@ class ServerConnection(HalfCloseHandler):
             super().data_received(piece)
         if self.waiting_client is not None:
             self.close_if_not_reading()
+        return None
 
     def pause_writing(self) -> None:
         """Handle a full write buffer: count its bytes against the node's limit, and start the slow client timeout."""

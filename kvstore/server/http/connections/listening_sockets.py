@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import structlog
 
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
-from kvstore.server.http.admission.intake import ARRIVAL_COST, CONNECTION_COST, Intake, kind_of
+from kvstore.server.http.admission.intake import ARRIVAL_COST, CONNECTION_COST, CREDIT, Intake, kind_of
 
 BACKLOG = 4_096
 """How many connections may wait to be accepted, and how many accepted ones may wait for their turn.
@@ -30,6 +30,8 @@ ACCEPT_RETRY_S = 0.1
 """The pause after the process has run out of file descriptors or memory."""
 PEEKED_BYTES = 1_024
 """How much of a waiting socket's first request is looked at, to choose its queue."""
+FIRST_BYTES_S = 0.01
+"""How long a busy node waits for those bytes."""
 STARTED_POLL_S = 0.005
 _LINUX_TCP_ESTABLISHED = b"\x01"
 log = structlog.get_logger()
@@ -106,7 +108,7 @@ class ListeningSockets:
 
     def _on_readable(self, listening: socket.socket) -> None:
         room = min(BACKLOG, max(self._room(), 0) + SPARE_SOCKETS) - self._unstarted
-        self._accept(listening, min(room, self._intake.full_credit))
+        self._accept(listening, min(room, CREDIT))
 
     def _accept(self, listening: socket.socket, count_max: int) -> None:
         for _ in range(count_max):
@@ -125,8 +127,14 @@ class ListeningSockets:
             if self._intake.credit > 0:
                 self.start(client, is_overdue=False)
             else:
-                queue_name = address[0] if address else "", "new", kind_of(_peek(client))
-                self._intake.wait(queue_name, _WaitingSocket(self, client))
+                self._enqueue(client, address[0] if address else "", looks_again=True)
+
+    def _enqueue(self, client: socket.socket, host: str, looks_again: bool = False) -> None:
+        """A client sends its request just after it has connected. Without that, a renewal would wait with a flood."""
+        if (data := _peek(client)) or not looks_again:
+            self._intake.wait((host, "new", kind_of(data)), _WaitingSocket(self, client))
+        else:
+            self._loop.call_later(FIRST_BYTES_S, self._enqueue, client, host)
 
     def start(self, client: socket.socket, is_overdue: bool) -> None:
         """Make a connection of an accepted socket, even an overdue one. Its client would only connect again."""
@@ -136,7 +144,7 @@ class ListeningSockets:
             client.close()
         else:
             self._intake.credit -= CONNECTION_COST
-            self._tasks.spawn(self._connect(client), "start a connection")
+            self._tasks.spawn(self._connect(client), "start a connection", is_eager=True)
 
     async def _connect(self, client: socket.socket) -> None:
         try:

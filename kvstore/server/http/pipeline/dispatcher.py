@@ -31,6 +31,7 @@ from kvstore.server.http.access.cors import CorsPolicy
 from kvstore.server.http.access.guard import RequestGuard, to_origin_form
 from kvstore.server.http.admission.overload import NODE, VITAL, renews_key
 from kvstore.server.http.admission.rate_limits import RateLimiter
+from kvstore.server.http.admission.repeated_rejections import Rejection, RepeatedRejections
 from kvstore.server.http.parsing.malformed import parse_error_problem, recover_request_line
 from kvstore.server.http.parsing.parameters import ANY_DEFAULTS
 from kvstore.server.http.pipeline import event_source
@@ -110,6 +111,7 @@ class Dispatcher:
         """True while the node shuts down. Every response then has a KV-Stopping header and closes its connection."""
         self.last_data_request_s = float("-inf")
         """When the draining node last served a request for keys or locks, as opposed to a health or status request."""
+        self.repeated_rejections = RepeatedRejections(self.next_request_id)
         self._rejections: RejectionSender = RejectionSender(self, routes, log_requests)
         self.reject: Callable[[RequestContext, Exception], None] = self._rejections.reject
         """Ends a request with the response for an exception. Every exception of a handler must end up here."""
@@ -180,14 +182,18 @@ class Dispatcher:
 
     # -- Requests that aiohttp did not parse -------------------------------------------------------------------------
 
-    def dispatch_fast(self, request: FastRequest, body: bytes, client: ClientInfo, on_response: OnResponse) -> None:
-        """Handle a request that bypassed aiohttp's parser.
+    def dispatch_fast(
+        self, request: FastRequest, body: bytes, client: ClientInfo, on_response: OnResponse
+    ) -> Rejection | None:
+        """Handle a request that bypassed aiohttp's parser. Return the response if it is a rejection that may repeat.
 
         `on_response` is called once, possibly before this returns.
         """
         cached = request.parse_cache.get(request.method)
-        if cached is None or not self._rejections.send_cached(cached, request, client, on_response):
-            self.start(RequestContext(self, request, request.parse_cache, client, on_response), body)
+        if cached is not None and self._rejections.send_cached(cached, request, client, on_response):
+            return self._rejections.repeatable(cached, request) if client.is_overdue else None
+        self.start(RequestContext(self, request, request.parse_cache, client, on_response), body)
+        return None
 
     def start(self, context: RequestContext, body: bytes, token_refresh: asyncio.Future[bool] | None = None) -> None:
         """Admit a request whose whole body has arrived, and call its handler."""

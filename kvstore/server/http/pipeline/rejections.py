@@ -16,6 +16,7 @@ from kvstore.server.auth.failed_attempts import FailedAttempts
 from kvstore.server.http.access.authorization import InvalidToken
 from kvstore.server.http.admission.overload import OVERLOADED_DETAIL, OverloadRejection
 from kvstore.server.http.admission.rate_limits import RateLimited
+from kvstore.server.http.admission.repeated_rejections import Rejection
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import ANY_DEFAULTS, timeout_in_query
 from kvstore.server.http.pipeline.context import REQUEST_ID, ClientInfo, OnResponse, RequestContext, RequestOwner
@@ -99,9 +100,27 @@ class RejectionSender:
         response = PrebuiltResponse(dispatcher.next_request_id().encode().join(cached.parts))
         if cached.status == RATE_LIMITED_STATUS and _has_time_for_pacing(request):
             self._paced.add(partial(on_response, response))
+        elif cached.status != RATE_LIMITED_STATUS and (delay_s := self._overload.rejection_delay.delay_s):
+            self._overload.rejection_delay.cached_count += 1
+            asyncio.get_running_loop().call_later(_limited(delay_s, request), self._send_cached, on_response, response)
         else:
             on_response(response)
         return True
+
+    def _send_cached(self, on_response: OnResponse, response: Response) -> None:
+        self._overload.rejection_delay.cached_count -= 1
+        on_response(response)
+
+    def repeatable(self, cached: CachedRejection, request: FastRequest) -> Rejection | None:
+        """Return the cached rejection that an overdue request has just got, unless such responses have to wait."""
+        if cached.status == RATE_LIMITED_STATUS or self._overload.rejection_delay.delay_s:
+            return None
+        return Rejection(cached.parts, partial(self._count_repeats, cached, request))
+
+    def _count_repeats(self, cached: CachedRejection, request: FastRequest, count: int) -> None:
+        self._overload.count_rejections("queue", self._dispatcher.clock(), count)
+        level = self._level_on(cached.route, request)
+        self._metrics.count_request(request.method, level, cached.status, cached.route.operation, 0, None, count)
 
     def level_of(self, request: AnyRequest) -> str:
         """Return the consistency level under which to count a request that was rejected before its level was chosen."""
@@ -151,15 +170,14 @@ class RejectionSender:
     def _send_retry_later(
         self, context: RequestContext, response: Response, delay_s: float, rejects_again: RejectsAgain | None
     ) -> None:
-        """Send a 429 or 503 response after a delay, or else send it now and cache it if `rejects_again` is given."""
+        """Send a 429 or 503 response after a delay or at once, and cache it if `rejects_again` is given."""
         request = context.request
-        if delay_s and (query := request.raw_path.partition("?")[2]):
-            delay_s = min(delay_s, DELAY_SHARE_MAX * timeout_in_query(query))
         if delay_s and context.is_fully_received:  # A body that is still arriving would use memory during the delay.
-            self._send_later(context, response, delay_s)
-            return
-        context.send(response)
-        if rejects_again is not None and isinstance(request, FastRequest) and not context.is_call:
+            self._send_later(context, response, _limited(delay_s, request))
+        else:
+            context.send(response)
+        may_cache = not ((delay_s and response.status == RATE_LIMITED_STATUS) or context.is_call)
+        if rejects_again is not None and isinstance(request, FastRequest) and may_cache:
             self._cache(rejects_again, response, context, request)
 
     def _send_later(self, context: RequestContext, response: Response, delay_s: float) -> None:
@@ -189,6 +207,11 @@ class RejectionSender:
         assert route is not None
         cached = CachedRejection(rejects_again, path, route, response.status, parts, until_s)
         request.parse_cache[request.method] = cached
+
+
+def _limited(delay_s: float, request: AnyRequest) -> float:
+    query = request.raw_path.partition("?")[2]
+    return min(delay_s, DELAY_SHARE_MAX * timeout_in_query(query)) if query else delay_s
 
 
 def _has_time_for_pacing(request: FastRequest) -> bool:

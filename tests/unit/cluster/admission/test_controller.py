@@ -271,3 +271,14 @@ def test_server_recovers_from_a_stall_under_continued_overload() -> None:
     assert server.timed_out_s
     assert max(server.timed_out_s) < 30.0
     assert sum(arrival_s > 30.0 for arrival_s, _ in server.completed) > 0.8 * 30 * 20.0
+
+
+@pytest.mark.parametrize(("stall_s", "is_admitted"), [(0.0, False), (3.5, True)])
+def test_time_in_which_the_disks_stalled_is_no_queueing_delay(stall_s: float, is_admitted: bool) -> None:
+    controller = AdmissionController(stall_s=lambda: stall_s)
+    controller.begin(64)
+    for now_s in (0.0, 1.0, 2.0, 3.0, 3.5):
+        controller.advance(now_s)
+    controller.end(3.6, is_done=True, count=32)
+    controller.advance(3.6)
+    assert controller.can_finish_within(5.0) is is_admitted

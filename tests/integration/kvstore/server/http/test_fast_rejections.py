@@ -139,7 +139,7 @@ async def test_delayed_rejection_does_not_count_as_a_request_in_flight(
     streams: list[Stream] = [await connect(saturated_node) for _ in range(5)]
     for _, writer in streams:
         writer.write(PUT)
-    await wait_until(lambda: rejection_delay.delayed_count == 5)
+    await wait_until(lambda: rejection_delay.delayed_count + rejection_delay.cached_count == 5)
     assert metric(saturated_node, "kvstore_requests_in_flight") == SHORT_QUEUE
     rejection_delay.delay_s = 0.0
     assert (await send(await connect(saturated_node), PUT)).status == 503

@@ -75,8 +75,8 @@ async def test_watches_and_lock_waiters_leave_sockets_for_a_release(start_node, 
         waiter.cancel()
 
 
-async def test_requests_yield_while_many_new_connections_wait(node, monkeypatch):
-    monkeypatch.setattr(overload, "WAITING_CONNECTIONS_MAX", -1)
+async def test_requests_yield_while_clients_are_short_of_connections(node):
+    node.server.service.overload.intake.is_yielding = True
     node.operations.hold_outcomes()
     admitted = [asyncio.create_task(node.request("GET", "/v1/kv/k")) for _ in range(overload.YIELDING_COUNT)]
     await node.operations.wait_for_calls(len(admitted))
@@ -104,28 +104,75 @@ async def test_credit_shrinks_while_iterations_are_slow(monkeypatch):
     assert credits[-1] == intake.CREDIT_MIN
 
 
-async def test_new_connections_get_the_least_credit_while_requests_are_behind(monkeypatch):
-    monkeypatch.setattr(intake, "ITERATION_S", 3600.0)
+async def test_new_connections_start_at_full_speed_only_while_more_keep_arriving():
     requests = intake.Intake()
-    sockets = intake.Intake(feeds=requests)
-    credits = []
+    sockets = intake.ConnectionIntake(requests)
+    seen = []
 
     class Request(CheapArrival):
         def take_turn(self, is_overdue):
-            requests.credit -= intake.ARRIVAL_COST
+            requests.credit = 0
 
     class Socket(CheapArrival):
         def take_turn(self, is_overdue):
-            credits.append(sockets.credit)
+            seen.append((sockets.credit, requests.is_yielding))
             sockets.credit = 0
 
-    for _ in range(4 * intake.CREDIT):
+    for _ in range(intake.WAITING_CONNECTIONS_MAX + 10):
         requests.wait("client", Request())
-    for _ in range(10):
         sockets.wait("client", Socket())
     await wait_until(lambda: not sockets.waiting)
-    assert credits[0] == intake.CREDIT_MIN
-    assert intake.CREDIT in credits
+    assert seen[:2] == [(intake.CREDIT, True), (intake.SPARE_CONNECTIONS_CREDIT, False)]
+    assert not requests.is_yielding
+
+
+async def test_queue_that_sheds_starts_its_requests_in_waves_and_delays_no_other(monkeypatch):
+    monkeypatch.setattr(intake, "OVERDUE_S", -1.0)
+    monkeypatch.setattr(intake, "ITERATION_S", 3600.0)
+    queues = intake.Intake(lambda: True)
+    started = []
+
+    class Request(str, CheapArrival):
+        def take_turn(self, is_overdue):
+            queues.credit -= intake.ARRIVAL_COST + intake.REQUEST_COST
+            started.append(self)
+
+    for _ in range(1_000):
+        queues.wait("flood", Request("flood"), may_shed=True)
+    counts = []
+    for _ in range(2 * intake.WAVE_ITERATIONS + 1):
+        started.clear()
+        queues.wait("other", Request("other"))
+        await asyncio.sleep(0)
+        assert "other" in started
+        counts.append(started.count("flood"))
+    assert counts[1:].count(0) == 2 * (intake.WAVE_ITERATIONS - 1)
+    assert max(counts) > 3 * counts[0]
+    assert queues.is_full("flood")
+
+
+async def test_rejection_is_repeated_only_for_requests_that_differ_in_key_and_value(node, monkeypatch):
+    streams = [await connect(node) for _ in range(20)]
+    streams[0][1].write(put(b"first", b"v"))
+    assert (await read_response(streams[0])).status == 200
+    queues = node.server.service.overload.intake
+    monkeypatch.setattr(queues, "is_full", lambda name: True)
+    queues.credit = 0
+    renewal, pipelining, *flooding = streams
+    for number, (_, writer) in enumerate(flooding):
+        writer.write(put(b"flood%d" % number, b"v"))
+    renewal[1].write(put(b"renewed", b"v", RENEWAL))
+    pipelining[1].write(put(b"a", b"v") + put(b"b", b"v"))
+    responses = [await read_response(stream) for stream in flooding]
+    assert {response.status for response in responses} == {503}
+    assert len({response.headers for response in responses}) == len(flooding)
+    assert (await read_response(renewal)).status == 200
+    statuses = [(await read_response(pipelining)).status for _ in range(2)]
+    queues.credit = intake.CREDIT
+    assert metric(node, 'kvstore_requests_refused_total{reason="queue"}') == len(flooding) + statuses.count(503)
+    assert not any(key.startswith(b"flood") for key in node.records)
+    for _, writer in streams:
+        writer.close()
 
 
 @pytest.mark.parametrize(("passed_over_s", "order"), [(3600.0, [0, 3, 2, 1]), (0.0, [0, 1, 2, 3])])

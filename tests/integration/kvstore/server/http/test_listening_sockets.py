@@ -60,6 +60,21 @@ async def test_health_check_overtakes_the_connections_of_a_flood(monkeypatch: py
     assert position < 0.75 * CLIENTS
 
 
+async def test_busy_node_chooses_the_queue_of_a_connection_by_bytes_that_follow_its_accept(monkeypatch) -> None:
+    monkeypatch.setattr(listening_sockets, "FIRST_BYTES_S", 0.0)
+    intake, queues = Intake(), []
+    intake.credit = 0
+    monkeypatch.setattr(intake, "wait", lambda name, waiting: (queues.append(name), waiting.client.close()))
+    sockets = ListeningSockets(protocol_factory=asyncio.Protocol, intake=intake, room=lambda: 1)
+    await sockets.open("127.0.0.1", 0)
+    with socket.create_connection(("127.0.0.1", sockets.port)) as client:
+        sockets._accept(sockets._listening[0], 1)
+        client.sendall(b"PUT /v1/locks/a HTTP/1.1\r\n")
+        await wait_until(lambda: queues)
+    sockets.close()
+    assert queues == [("127.0.0.1", "new", "lease")]
+
+
 def is_refused(port: int) -> bool:
     try:
         socket.create_connection(("127.0.0.1", port)).close()
