@@ -19,6 +19,10 @@ LAGS_PER_ROUND_TRIP = 10
 """A round trip that is late by less than this many event loop lags is ignored, because an overloaded or starved peer is
 not distant. Treating it as distant would add messages to an overload.
 """
+LAGS_PER_NEAR_TRIP = 3
+"""A near peer becomes far only if its round trip exceeds FAR_S by this many lags. On a machine that is busy from the
+start, no sample is short, and the cluster would give up its shared order of primaries.
+"""
 ROUND_TRIP_S_MAX = 0.5
 """No route on earth is longer. A longer round trip comes from a stalled peer, which must not lengthen every wait."""
 ROUTE_S_MAX = 2.0
@@ -40,13 +44,13 @@ class Distances:
     def record(self, node_id: int, round_trip_s: float, lag_s: float = 0.0) -> None:
         """Record a round trip. `lag_s` is the sum of the average event loop lags of the two nodes."""
         samples = self._samples[node_id]
-        if len(samples) >= SAMPLES_MIN and LAGS_PER_ROUND_TRIP * lag_s > round_trip_s - min(samples) > 0:
-            return
-        samples.append(min(round_trip_s, ROUTE_S_MAX))
+        if len(samples) < SAMPLES_MIN or not LAGS_PER_ROUND_TRIP * lag_s > round_trip_s - min(samples) > 0:
+            samples.append(min(round_trip_s, ROUTE_S_MAX))
         recent_s = min(islice(reversed(samples), RECENT_SAMPLES))
         estimate_s = recent_s if recent_s > SLOWDOWN_S else min(samples)
         if estimate_s > FAR_S and len(samples) >= SAMPLES_MIN:
-            self.far[node_id] = min(estimate_s, ROUND_TRIP_S_MAX)
+            if node_id in self.far or estimate_s > FAR_S + LAGS_PER_NEAR_TRIP * lag_s:
+                self.far[node_id] = min(estimate_s, ROUND_TRIP_S_MAX)
             self._routes[node_id] = estimate_s
         else:
             self.far.pop(node_id, None)

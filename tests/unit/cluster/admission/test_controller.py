@@ -280,5 +280,6 @@ def test_time_in_which_the_disks_stalled_is_no_queueing_delay(stall_s: float, is
     for now_s in (0.0, 1.0, 2.0, 3.0, 3.5):
         controller.advance(now_s)
     controller.end(3.6, is_done=True, count=32)
+    controller.begin(32)
     controller.advance(3.6)
     assert controller.can_finish_within(5.0) is is_admitted
