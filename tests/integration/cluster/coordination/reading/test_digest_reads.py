@@ -360,3 +360,18 @@ async def test_successive_reads_never_return_an_older_version() -> None:
             seen = max(seen, written.version)
         await asyncio.sleep(ROUND_TRIP_S)
     assert digest_read_count > 60, "the test must exercise digest reads"
+
+
+@pytest.mark.parametrize("holder", [0, 1])
+async def test_weak_read_of_two_equal_records_shows_a_deferred_write(holder: int) -> None:
+    cluster = await form_cluster()
+    key = cluster.key_with_primary(0)
+    assert isinstance(await cluster.put(0, key, b"old", needed=3), WriteOk)
+    cluster.network.cut_off(2)
+    ballot = cluster.nodes[holder].ballots.next_ballot()
+    write = Record(ballot, ballot, True, b"deferred")
+    cluster.nodes[holder].replica.states.displaced.add(key, write, was_accepted=False)
+    recorded = record_requests(cluster)
+    outcome = await cluster.get(0, key, level=Level.WEAK, needed=2)
+    assert outcome.record.value == b"deferred"
+    assert any(isinstance(request, DigestRead) for _, request in recorded) is (holder == 1)
