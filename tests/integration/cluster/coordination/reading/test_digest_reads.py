@@ -25,7 +25,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.integration.cluster.request_helpers import timed
 from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, Cluster, Delivery, form_cluster, until
-from tests.support.message_recorder import RequestsWithSource, record_requests_with_source
+from tests.support.message_recorder import RequestsWithSource, record_requests, record_requests_with_source
 
 KEYS = MANY_KEYS[:20]
 
