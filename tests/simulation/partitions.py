@@ -182,8 +182,11 @@ async def write_after_refusal_beside_silent_replica(world: SimulatedWorld) -> No
     client = _Client(world, "client", 0)
     await asyncio.sleep(SETTLED_S)
     primary, refusing, silent = world.preference_list(b"key")
+    await client.require_progress(client.transact(primary, {"key": AddAction("1")}))
+    await asyncio.sleep(SETTLED_S)
     world.network.isolate(silent)
     await asyncio.sleep(GRACE_S)
+    world.machines[primary].process.node.replica.states.cache.remove(b"key")  # The key then gets its own prepare.
     for machine in world.machines:
         machine.highest_skew_ms = 2_000
     ahead = Prepare(b"key", world.machines[refusing].process.node.ballots.ballot_at_age(-2_000))
