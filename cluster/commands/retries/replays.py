@@ -96,7 +96,7 @@ class Replays:
                 shown.add(key)
 
         async def read(key: bytes) -> None:
-            if not isinstance(found := await self._node.read(key, command.timeout_s), ReadOk):
+            if not isinstance(found := await self._node.read(key, command.left_s), ReadOk):
                 raise RetryRefused(Reason.SESSION_UNREAD)
             record_read(session, key, found)
 
@@ -121,6 +121,6 @@ class Replays:
 
     async def _erased(self, command: Command, returned: Sequence[ReturnedValue]) -> set[ReturnedValue]:
         try:
-            return await self._history.erased_among(returned, command.timeout_s) if returned else set()
+            return await self._history.erased_among(returned, command.left_s) if returned else set()
         except RegisterError:
             raise RetryRefused(Reason.ERASURE_UNKNOWN) from None
