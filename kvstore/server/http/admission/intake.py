@@ -85,7 +85,7 @@ _KINDS = re.compile(
 class Arrival(Protocol):
     """A new socket, or a connection's received bytes, that waits for its turn."""
 
-    def take_turn(self, is_overdue: bool) -> None:
+    def take_turn(self, is_overdue: bool) -> object:
         """Start the work, unless the client has left. An overdue request should be rejected if it may be."""
 
     def is_cheap_to_reject(self) -> bool:

@@ -224,13 +224,10 @@ class ServerConnection(HalfCloseHandler):
         address, kind = queue_name = self.client_info.address, kind_of(data)
         if not self.intake.is_full(queue_name):
             self.intake.wait(queue_name, self, may_shed=kind not in VITAL_KINDS)
-        elif (rejection := self.handle_waiting(is_overdue=True)) is not None:
+        elif (rejection := self.take_turn(True)) is not None:
             self.repeated.add(address, data, rejection)
 
-    def take_turn(self, is_overdue: bool) -> None:
-        self.handle_waiting(is_overdue)
-
-    def handle_waiting(self, is_overdue: bool) -> Rejection | None:
+    def take_turn(self, is_overdue: bool) -> Rejection | None:
         """Handle the bytes that have waited, unless the client has given up. Return what handle_bytes() returns."""
         data, self.waiting_bytes = self.waiting_bytes, b""
         if not data or self.transport is None or self.transport.is_closing():
