@@ -57,6 +57,10 @@ SHEDDING_S = 1.0
 """How long a queue sheds after it has rejected an overdue request, unless it runs empty."""
 WAVE_ITERATIONS = 4
 """A queue that sheds starts requests in one of this many iterations, with the credit of them all."""
+REJECTIONS_PER_CREDIT = 3
+"""An iteration rejects at most this many requests on arrival for each unit of credit, and the others wait. Each
+response brings a further request, so a node that sent them all could not keep its iterations short.
+"""
 SPARE_REQUESTS = 8
 """Such a queue holds this many requests besides those of the next wave, so that it does not run empty."""
 WAITING_CONNECTIONS_MAX = 200
@@ -117,6 +121,8 @@ class Intake:
         self._iterations_to_wave = 0
         self.credit = CREDIT
         """New work may start while this is positive, and subtracts its cost. Otherwise it must call wait()."""
+        self.rejections_left = REJECTIONS_PER_CREDIT * CREDIT
+        """A request may be rejected on arrival while this is positive, and subtracts one."""
         self.waiting = 0
         self._queues: dict[Hashable, _Queue] = {}
         self._turns: deque[Hashable] = deque()
@@ -125,7 +131,7 @@ class Intake:
 
     def is_full(self, queue_name: Hashable) -> bool:
         """Return True if a further request should be treated as overdue at once, instead of waiting in this queue."""
-        if (queue := self._queues.get(queue_name)) is None or not queue.may_shed:
+        if (queue := self._queues.get(queue_name)) is None or not queue.may_shed or self.rejections_left <= 0:
             return False
         if self.is_yielding:
             return len(queue) >= SPARE_REQUESTS
@@ -148,6 +154,7 @@ class Intake:
         now_s = self._loop.time()
         self._refill(now_s - self._served_s)
         self._served_s = now_s
+        self.rejections_left = REJECTIONS_PER_CREDIT * self.full_credit
         assert self._waiting_since_s is not None
         is_burst = self.waiting <= BURST and now_s - self._waiting_since_s < BURST_S
         overdue_s = -math.inf if is_burst and not self._is_overloaded() else now_s - OVERDUE_S

@@ -211,7 +211,12 @@ class ServerConnection(HalfCloseHandler):
             self.intake.credit > 0 or self.aiohttp_busy or self.fast_path_busy or not 0 < len(data) <= WAITING_BYTES_MAX
         ):
             self.handle_bytes(data)
-        elif self.repeated.known and (response := self.repeated.response_to(self.client_info.address, data)):
+        elif (
+            self.repeated.known
+            and self.intake.rejections_left > 0
+            and (response := self.repeated.response_to(self.client_info.address, data))
+        ):
+            self.intake.rejections_left -= 1
             if (transport := self.transport) is not None and not transport.is_closing():
                 transport.write(response)
                 self.idle_since_s = self.loop_time()
@@ -224,7 +229,9 @@ class ServerConnection(HalfCloseHandler):
         address, kind = queue_name = self.client_info.address, kind_of(data)
         if not self.intake.is_full(queue_name):
             self.intake.wait(queue_name, self, may_shed=kind not in VITAL_KINDS)
-        elif (rejection := self.take_turn(True)) is not None:
+            return
+        self.intake.rejections_left -= 1
+        if (rejection := self.take_turn(True)) is not None:
             self.repeated.add(address, data, rejection)
 
     def take_turn(self, is_overdue: bool) -> Rejection | None:

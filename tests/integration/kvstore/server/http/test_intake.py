@@ -149,6 +149,8 @@ async def test_queue_that_sheds_starts_its_requests_in_waves_and_delays_no_other
     assert counts[1:].count(0) == 2 * (intake.WAVE_ITERATIONS - 1)
     assert max(counts) > 3 * counts[0]
     assert queues.is_full("flood")
+    queues.rejections_left = 0
+    assert not queues.is_full("flood")
 
 
 async def test_rejection_is_repeated_only_for_requests_that_differ_in_key_and_value(node, monkeypatch):
