@@ -228,6 +228,7 @@ class Heartbeats:
             restore_state=self.restore.state,
             expired_until_ms=self._ballots.floor_ms,
             delays=self.sickness_monitor.delays(),
+            members_of_protocol_22={} if self._gate.is_open else dict.fromkeys(self._gate.generations, 1),
             protocol_generations=self._gate.generations,
             has_far_member=self.order_switch.has_far_member,
             ownership_lease=None if self._health_flags else self.order_switch.leases.lend(),

@@ -4,8 +4,8 @@ A node learns a member's protocol from handshakes and heartbeats, stores it, and
 the answer needs no member to be up, and all connected nodes have the same answer within one heartbeat interval.
 
 Reports are ordered by a generation for each member. Whoever sees that a member's protocol has changed raises it, and
-the highest generation wins. An odd generation means LATEST_PROTOCOL, and an even one means OLDER_PROTOCOL. A
-member's entry is removed when it leaves the cluster.
+the highest generation wins. An odd generation means LATEST_PROTOCOL, and an even one means PREVIOUS_PROTOCOL.
+A member's entry is removed when it leaves the cluster.
 
 The gate can close at any time, because a member can be rolled back. A node that is cut off learns that late, so safety
 must not depend on all nodes having the same answer. A request that passed the gate before it closed is not sent to the
@@ -17,12 +17,10 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_RELEASE
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_PROTOCOL, PREVIOUS_RELEASE
 
-MEMBER_PROTOCOLS = "member_protocols_22"
+MEMBER_PROTOCOLS = "member_protocols_23"
 """The node metadata key that stores the generations. It names the protocol that an odd generation stands for."""
-OLDER_PROTOCOL = LATEST_PROTOCOL - 1
-"""The protocol that closes the gate. No peer has it while the previous release has LATEST_PROTOCOL too."""
 
 
 class UpgradeGate:
@@ -60,19 +58,19 @@ class UpgradeGate:
         merged = dict(self.generations)
         for node_id, generation in reported.items():
             if generation > merged.get(node_id, 0):
-                is_older = self.protocols.get(node_id) == OLDER_PROTOCOL and self._is_alive(node_id)
-                merged[node_id] = _raised(generation, OLDER_PROTOCOL) if is_older else generation
+                is_older = self.protocols.get(node_id) == PREVIOUS_PROTOCOL and self._is_alive(node_id)
+                merged[node_id] = _raised(generation, PREVIOUS_PROTOCOL) if is_older else generation
         self._update(merged)
 
     def on_new_topology(self) -> None:
-        """Follow a change of members. A new member closes an open gate only once it announces OLDER_PROTOCOL."""
+        """Follow a change of members. A new member closes an open gate only once it announces an older protocol."""
         assumed = dict.fromkeys(self._topology().by_node_id, 1) if self.is_open else {}
         self._update(assumed | self.generations)
 
     def refusal(self, feature: str) -> str:
         """Return the message of the error `not-yet-supported`, for a feature that the closed gate holds back."""
         topology = self._topology()
-        older = [node_id for node_id in topology.by_node_id if self.protocols.get(node_id) == OLDER_PROTOCOL]
+        older = [node_id for node_id in topology.by_node_id if self.protocols.get(node_id) == PREVIOUS_PROTOCOL]
         unknown = [node_id for node_id in topology.by_node_id if node_id not in self.protocols]
         groups = (f"still run {PREVIOUS_RELEASE}", older), ("have not reported their release yet", unknown)
         causes = (f"These members {what}: {', '.join(topology.names(ids))}. " for what, ids in groups if ids)
@@ -96,7 +94,7 @@ class UpgradeGate:
 
 
 def _protocol_of(generation: int) -> int:
-    return LATEST_PROTOCOL if generation % 2 else OLDER_PROTOCOL
+    return LATEST_PROTOCOL if generation % 2 else PREVIOUS_PROTOCOL
 
 
 def _raised(generation: int, protocol: int) -> int:

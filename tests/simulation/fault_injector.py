@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING
 
 from kvstore.cluster.membership.directory_state import PEERS
 from kvstore.cluster.membership.remembered_peers import RememberedPeers
-from kvstore.cluster.membership.upgrade_gate import OLDER_PROTOCOL
 from kvstore.cluster.model.consistency import Level, majority
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_PROTOCOL
 from kvstore.storage.log_finding import LOG_IN_DOUBT_METADATA
 from tests.simulation.machine import PLENTY_BYTES, RESERVE_BYTES, Machine, NodeProcess
 from tests.support import commands
@@ -257,9 +256,9 @@ class FaultInjector:
 
     async def _change_release(self, random: Random) -> None:
         """Upgrade the member that runs the previous release, or roll one back if there is none."""
-        older = (machine for machine in self._world.machines if machine.protocol == OLDER_PROTOCOL)
+        older = (machine for machine in self._world.machines if machine.protocol == PREVIOUS_PROTOCOL)
         machine = next(older, None) or self._random_machine(random)
-        machine.protocol = LATEST_PROTOCOL if machine.protocol == OLDER_PROTOCOL else OLDER_PROTOCOL
+        machine.protocol = LATEST_PROTOCOL if machine.protocol == PREVIOUS_PROTOCOL else PREVIOUS_PROTOCOL
         self._record(f"{machine.name} gets protocol {machine.protocol}", "release changed")
         self._stop(machine)
 

@@ -103,10 +103,12 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     expired_until_ms: int = 0
     """A listing has skipped values that expired up to this Unix time, so the receiver's clock must catch up with it."""
     delays: Delays | None = None
-    protocol_generations: dict[int, int] = {}
-    """What the sender knows about each member's protocol (membership/upgrade_gate.py)."""
+    members_of_protocol_22: dict[int, int] = {}
+    """Maps every member to 1, from which a peer of 0.7.0 learns that a member that is down has its protocol."""
     has_far_member: bool = False
     """True if another member is at a distant site from the sender (coordination/forwarding/order_switch.py)."""
     ownership_lease: tuple[int, int] | None = None
     """The creation times of the requests that the sender lends (coordination/writing/ownership_lease.py)."""
     asks_for_lease: bool = False
+    protocol_generations: dict[int, int] = {}
+    """What the sender knows about each member's protocol (membership/upgrade_gate.py)."""

@@ -41,15 +41,15 @@ def topology_of(count: int):
 
 def test_pinned_generations_are_decoded_and_written() -> None:
     topologies, written = [topology_of(3)], []
-    gate = UpgradeGate(0, 22, lambda: topologies[-1], lambda _: True, b'{"0":1,"1":3,"2":2}', written.append)
-    assert (MEMBER_PROTOCOLS, gate.protocols, gate.is_open) == ("member_protocols_22", {0: 22, 1: 22, 2: 21}, False)
+    gate = UpgradeGate(0, 23, lambda: topologies[-1], lambda _: True, b'{"0":1,"1":3,"2":2}', written.append)
+    assert (MEMBER_PROTOCOLS, gate.protocols, gate.is_open) == ("member_protocols_23", {0: 23, 1: 23, 2: 22}, False)
     gate.merge({2: 3})
     assert (written[-1], gate.is_open) == (b'{"0":1,"1":3,"2":4}', False), "the member is up, and has not said so"
-    gate.note_protocol(2, 22)
+    gate.note_protocol(2, 23)
     topologies.append(topology_of(4))
     gate.on_new_topology()
     assert (written[-1], gate.is_open) == (b'{"0":1,"1":3,"2":5,"3":1}', True)
-    gate.note_protocol(3, 21)
+    gate.note_protocol(3, 22)
     assert (written[-1], gate.is_open) == (b'{"0":1,"1":3,"2":5,"3":2}', False)
     topologies.append(topology_of(3))
     gate.on_new_topology()
@@ -60,7 +60,9 @@ def test_pinned_messages_announce_the_protocols() -> None:
     assert decode_handshake(bytes.fromhex("9304c400c0")).protocol < PREVIOUS_PROTOCOL
     assert decode_handshake(bytes.fromhex("9404c400c016")) == HandshakeReady(b"", None, 22)
     heartbeat = decode_request(msgspec.msgpack.encode([10, 1, 2, 0, 1, "i", 7, 22, 0, 0, None, {1: 3}]))
-    assert (heartbeat.protocol, heartbeat.protocol_generations) == (22, {1: 3})
+    assert (heartbeat.protocol, heartbeat.protocol_generations) == (22, {}), "that table is about protocol 22"
+    fields = [10, 1, 2, 0, 1, "i", 7, 23, 0, 0, None, {}, False, None, False, {1: 3}]
+    assert decode_request(msgspec.msgpack.encode(fields)).protocol_generations == {1: 3}
 
 
 def test_every_new_request_has_a_tag_that_keeps_it_from_the_previous_release() -> None:

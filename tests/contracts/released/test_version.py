@@ -5,7 +5,7 @@ import tomllib
 
 from packaging.version import Version
 
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
+from kvstore.cluster.protocol.versions import PREVIOUS_PROTOCOL
 from tests.contracts.released.pins import PINNED, RELEASED_VERSIONS
 from tests.support.repository import ROOT
 
@@ -38,4 +38,4 @@ def test_upgrade_guide_leads_to_the_current_version():
     guide = (ROOT / "docs/guides/upgrade.md").read_text("utf-8")
     assert f"`kvstore --version` reports {VERSION.base_version}" in guide
     assert f"pip install kvstore-{VERSION.base_version}-py3-none-any.whl" in guide
-    assert f"must print peer protocol {LATEST_PROTOCOL} " in guide
+    assert f"must print peer protocol {PREVIOUS_PROTOCOL} " in guide

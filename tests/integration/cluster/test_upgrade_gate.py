@@ -6,8 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
-from kvstore.cluster.membership.upgrade_gate import OLDER_PROTOCOL
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_PROTOCOL
 from kvstore.server.http.responses.failures import require_upgraded_members
 from kvstore.server.http.responses.problems import Problem
 from tests.support.in_process_cluster import Cluster, form_cluster
@@ -25,7 +24,7 @@ async def switch(cluster: Cluster, node_id: int, protocol: int) -> None:
 
 
 async def test_gate_follows_an_upgrade_and_its_rollback() -> None:
-    cluster = await form_cluster(protocols={1: OLDER_PROTOCOL, 2: OLDER_PROTOCOL})
+    cluster = await form_cluster(protocols={1: PREVIOUS_PROTOCOL, 2: PREVIOUS_PROTOCOL})
     view = SimpleNamespace(gate=cluster.nodes[0].gate)
     with pytest.raises(Problem, match=r"a token lease needs .* still run 0\.7\.0: n1, n2\. Nothing was changed"):
         require_upgraded_members(view, "a token lease")
@@ -34,11 +33,11 @@ async def test_gate_follows_an_upgrade_and_its_rollback() -> None:
     await switch(cluster, 2, LATEST_PROTOCOL)
     assert await gates(cluster) == [True] * 3
     require_upgraded_members(view, "a token lease")
-    await switch(cluster, 1, OLDER_PROTOCOL)
+    await switch(cluster, 1, PREVIOUS_PROTOCOL)
     assert await gates(cluster) == [False] * 3
 
 
-@pytest.mark.parametrize("protocol", [OLDER_PROTOCOL, LATEST_PROTOCOL])
+@pytest.mark.parametrize("protocol", [PREVIOUS_PROTOCOL, LATEST_PROTOCOL])
 @pytest.mark.parametrize("is_wiped", [False, True])
 async def test_answer_survives_a_restart_while_a_member_is_down(protocol: int, is_wiped: bool) -> None:
     cluster = await form_cluster(protocols={2: protocol})
@@ -50,7 +49,9 @@ async def test_answer_survives_a_restart_while_a_member_is_down(protocol: int, i
     assert await gates(cluster) == [protocol == LATEST_PROTOCOL] * 2
 
 
-@pytest.mark.parametrize(("before", "after"), [(OLDER_PROTOCOL, LATEST_PROTOCOL), (LATEST_PROTOCOL, OLDER_PROTOCOL)])
+@pytest.mark.parametrize(
+    ("before", "after"), [(PREVIOUS_PROTOCOL, LATEST_PROTOCOL), (LATEST_PROTOCOL, PREVIOUS_PROTOCOL)]
+)
 async def test_node_learns_a_change_that_it_missed_although_the_member_is_down(before: int, after: int) -> None:
     cluster = await form_cluster(protocols={2: before})
     await gates(cluster)
