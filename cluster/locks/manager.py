@@ -172,7 +172,7 @@ class LockManager:
             if (outcome := outcome_of_change(request, *map(decode, values))) is not None:
                 respond(token, EarlyReply(ballot, epoch, LockStepReply(outcome)))
 
-        return self._registers.of(key, Witness(request.witness_id, reply_early))
+        return self._registers.of(key, Witness(frozenset((request.witness_id, *request.more_witnesses)), reply_early))
 
     def _first_waiters(self, key: bytes) -> list[WaiterStatus]:
         first = islice(self._locks[key].queue, LISTED_WAITERS_MAX) if key in self._locks else ()

@@ -19,7 +19,7 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.driver import BUDGET_SHARE
-from kvstore.cluster.coordination.forwarding.early_replies import choose_witness, with_witness
+from kvstore.cluster.coordination.forwarding.early_replies import choose_witnesses, with_witnesses
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.outgoing import OnReply
 from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS
@@ -267,9 +267,9 @@ class LockProxy:
     def _send(self, manager_id: int, key: bytes, request: LockAcquire | LockStep, on_reply: OnReply) -> None:
         """Send a request to a lock manager, and ask for an early reply if that node is far away."""
         context = self._context
-        if (witness_id := choose_witness(context, self._topology(), key, manager_id)) is not None:
-            request = replace(request, witness_id=witness_id)
-            on_reply = with_witness(context, key, witness_id, on_reply)
+        if witnesses := choose_witnesses(context, self._topology(), key, manager_id):
+            request = replace(request, witness_id=witnesses[0], more_witnesses=witnesses[1:])
+            on_reply = with_witnesses(context, key, witnesses, on_reply)
         context.transport.send(manager_id, request, on_reply)
 
     def _on_acquire_outcome(self, waiter: LockWaiter, outcome: LockStepOutcome) -> None:

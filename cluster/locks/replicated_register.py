@@ -187,7 +187,7 @@ def _reporting_both_values(function: RegisterFunction, witness: Witness) -> tupl
         if result.record is not None and result.record.value in values_before:
             witness.reply_early(ballot, epoch, (values_before[result.record.value], result.record.value))
 
-    return recording, Witness(witness.node_id, reply_early)
+    return recording, Witness(witness.node_ids, reply_early)
 
 
 def _register_error(outcome: ProposalOutcome) -> NotChanged | MayBeChanged:

@@ -43,7 +43,7 @@ class Writes(msgspec.Struct, frozen=True, gc=False):
 class Witness(msgspec.Struct, frozen=True):
     """A distant coordinator's request for an early reply (coordination/forwarding/early_replies.py)."""
 
-    node_id: int
+    node_ids: frozenset[int]
     reply_early: Callable[[int, int, Any], None]
     """Called with the ballot, the epoch and the outcome, once the primary's own replica has accepted the write."""
 

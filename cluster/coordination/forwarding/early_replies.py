@@ -1,12 +1,13 @@
 """Lets a coordinator respond one round trip after it has sent a write to a distant primary, instead of two.
 
-The coordinator names a witness in its request. The primary sends an EarlyReply once its own replica has accepted the
-write, and the coordinator uses that reply once the witness has the write too (protocol/writes/witness.py). The
+The coordinator names witnesses in its request. The primary sends an EarlyReply once its own replica has accepted the
+write, and the coordinator uses that reply once all witnesses have the write too (protocol/writes/witness.py). The
 primary's ordinary reply follows in any case, so nothing is lost if either step fails.
 """
 
 import asyncio
 from functools import partial
+from itertools import combinations
 
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.outgoing import OnReply
@@ -20,51 +21,58 @@ can arrive later.
 """
 
 
-def choose_witness(context: ProtocolContext, topology: Topology, key: bytes, primary: int) -> int | None:
-    """Return a near replica that forms a majority with the key's distant primary, or None if there is none."""
+def choose_witnesses(context: ProtocolContext, topology: Topology, key: bytes, primary: int) -> tuple[int, ...]:
+    """Return near replicas that form a majority with the key's distant primary, or nothing if there are too few."""
     far = context.peer_health.distances.far
     if primary not in far:
-        return None
+        return ()
     votes = topology.votes_of(key)
     near = [node_id for node_id in context.peer_health.writable(topology.replicas_of(key)) if node_id not in far]
-    return next((node_id for node_id in near if votes((primary, node_id)) >= topology.majority), None)
+    groups = combinations(near, topology.majority - 1)
+    return next((group for group in groups if votes((primary, *group)) >= topology.majority), ())
 
 
-def with_witness(context: ProtocolContext, key: bytes, witness_id: int | None, on_reply: OnReply) -> OnReply:
-    """Return the reply callback for a request that names this witness.
+def with_witnesses(context: ProtocolContext, key: bytes, witnesses: tuple[int, ...], on_reply: OnReply) -> OnReply:
+    """Return the reply callback for a request that names these witnesses.
 
     `on_reply` gets the content of an early reply once it is confirmed. It also gets the final reply, unless that is
     equal.
     """
-    return on_reply if witness_id is None else _WitnessCheck(context, key, witness_id, on_reply).on_reply
+    return _WitnessCheck(context, key, witnesses, on_reply).on_reply
 
 
 class _WitnessCheck:
-    def __init__(self, context: ProtocolContext, key: bytes, witness_id: int, on_reply: OnReply) -> None:
+    def __init__(self, context: ProtocolContext, key: bytes, witnesses: tuple[int, ...], on_reply: OnReply) -> None:
         self._context = context
         self._read = ReadRecord(key, value=False)
-        self._witness_id = witness_id
+        self._witnesses = witnesses
         self._pass_on = on_reply
         self._passed_on: PeerResult | None = None
 
     def on_reply(self, primary: int, reply: PeerResult) -> None:
         if type(reply) is EarlyReply:
-            self._ask_witness(primary, reply, 0)
+            awaited = set(self._witnesses)  # A retry of the primary sends another early reply, with another ballot.
+            for node_id in self._witnesses:
+                self._ask_witness(primary, reply, awaited, 0, node_id)
         elif reply != self._passed_on:
             self._passed_on = reply
             self._pass_on(primary, reply)
 
-    def _ask_witness(self, primary: int, early: EarlyReply, attempt: int) -> None:
-        # The two votes are a quorum only in the epoch of the accept.
+    def _ask_witness(self, primary: int, early: EarlyReply, awaited: set[int], attempt: int, node_id: int) -> None:
+        # The votes are a quorum only in the epoch of the accept.
         if self._passed_on is None and early.epoch == self._context.epoch:
-            on_record = partial(self._on_record, primary, early, attempt)
-            self._context.transport.send(self._witness_id, self._read, on_record)
+            on_record = partial(self._on_record, primary, early, awaited, attempt)
+            self._context.transport.send(node_id, self._read, on_record)
 
-    def _on_record(self, primary: int, early: EarlyReply, attempt: int, _: int, reply: PeerResult) -> None:
+    def _on_record(
+        self, primary: int, early: EarlyReply, awaited: set[int], attempt: int, node_id: int, reply: PeerResult
+    ) -> None:
         if self._passed_on is not None:
             return
         if witness.confirms(reply, early.ballot):
-            self.on_reply(primary, early.reply)
+            awaited.discard(node_id)
+            if not awaited:
+                self.on_reply(primary, early.reply)
         elif attempt < len(RECHECK_DELAYS_S):
-            delay_s = RECHECK_DELAYS_S[attempt]
-            asyncio.get_running_loop().call_later(delay_s, self._ask_witness, primary, early, attempt + 1)
+            ask = partial(self._ask_witness, primary, early, awaited, attempt + 1, node_id)
+            asyncio.get_running_loop().call_later(RECHECK_DELAYS_S[attempt], ask)

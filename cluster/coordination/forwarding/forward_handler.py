@@ -75,7 +75,8 @@ class ForwardHandler:
             return
         witness = None
         if forward.witness_id is not None:
-            witness = Witness(forward.witness_id, partial(_send_early_reply, respond, token))
+            node_ids = frozenset((forward.witness_id, *forward.more_witnesses))
+            witness = Witness(node_ids, partial(_send_early_reply, respond, token))
         self._start(part, age_ms, lambda outcomes: respond(token, ForwardReply(outcomes[0][1])), witness)
 
     def handle_many(self, forward: ForwardMany | ForwardBatches, age_ms: int, respond: Respond, token: int) -> None:

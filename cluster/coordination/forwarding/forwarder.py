@@ -13,8 +13,10 @@ from functools import partial
 from itertools import repeat
 from typing import Any
 
+from msgspec.structs import replace
+
 from kvstore.cluster.coordination.driver import BUDGET_SHARE
-from kvstore.cluster.coordination.forwarding.early_replies import choose_witness, with_witness
+from kvstore.cluster.coordination.forwarding.early_replies import choose_witnesses, with_witnesses
 from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites, Resubmit, Write
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.frames import encode
@@ -143,11 +145,11 @@ class Forwarder:
         change: Any
         key, change = batch.changes[index]
         on_reply = ForwardedWrites(context, topology, primary, rejected_by, [(batch, index)], self._resubmit).begin()
-        witness_id = None
-        if primary in context.peer_health.distances.far and isinstance(change, _AWAITED_CHANGES):
-            witness_id = choose_witness(context, topology, key, primary)
-            on_reply = with_witness(context, key, witness_id, on_reply)
-        request = Forward(key, change, batch.needed, self._budget_ms(batch), batch.redirects, witness_id, batch.above)
+        request = Forward(key, change, batch.needed, self._budget_ms(batch), batch.redirects, None, batch.above)
+        is_far = primary in context.peer_health.distances.far and isinstance(change, _AWAITED_CHANGES)
+        if is_far and (witnesses := choose_witnesses(context, topology, key, primary)):
+            request = replace(request, witness_id=witnesses[0], more_witnesses=witnesses[1:])
+            on_reply = with_witnesses(context, key, witnesses, on_reply)
         context.transport.send(primary, request, on_reply)
 
 

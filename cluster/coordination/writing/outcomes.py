@@ -50,13 +50,13 @@ def outcome_of(
 
 
 def reply_early(write: PendingWrite, topology: Topology, own_id: int, proposed: Chosen) -> None:
-    """Send a write's coordinator the outcome that holds if its witness, like this node, has accepted the proposal."""
+    """Send a write's coordinator the outcome that holds if its witnesses, like this node, accept the proposal."""
     witness = write.batch.witness
-    if witness is None or witness.node_id == own_id or witness.node_id not in topology.replicas_of(write.key):
+    if witness is None or own_id in witness.node_ids or not witness.node_ids.issubset(topology.replicas_of(write.key)):
         return
     if type(write.change) is WriteIntent and len(proposed.record.value or b"") > EARLY_INTENT_BYTES_MAX:
         return
-    node_ids = (own_id, witness.node_id)
+    node_ids = (own_id, *witness.node_ids)
     if topology.votes_of(write.key)(node_ids) >= max(write.batch.needed, topology.majority):
         names = topology.names(node_ids)
         logged = retries.logged_outcome(proposed.record, write.change.request_id, names)

@@ -105,6 +105,8 @@ class LockAcquire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41
     """The time that was left for this attempt when the request was sent. It does not limit the wait in the queue."""
     witness_id: int | None = None
     """A replica near the sender, if the sender wants an EarlyReply."""
+    more_witnesses: tuple[int, ...] = ()
+    """Further such replicas, if a majority needs them."""
 
 
 class LockStep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
@@ -116,6 +118,8 @@ class LockStep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
     budget_ms: int
     witness_id: int | None = None
     """A replica near the sender, if the sender wants an EarlyReply."""
+    more_witnesses: tuple[int, ...] = ()
+    """Further such replicas, if a majority needs them."""
 
 
 class RegisterWaiters(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=43):

@@ -287,7 +287,7 @@ class AcceptMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
 
 @final
 class StoreDeferred(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=130):
-    """Asks a replica to keep a deferred write whose coordinator is no replica of the key."""
+    """Asks a replica to keep one of the copies of a deferred write."""
 
     reply_type: ClassVar[type] = WriteStored
     key: Key
@@ -308,6 +308,8 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     """A replica near the sender, if the sender wants an EarlyReply."""
     above: int = NONE
     """A version that the write's version must exceed. See ChangeBatch.above."""
+    more_witnesses: tuple[int, ...] = ()
+    """The witnesses besides `witness_id`, if a majority needs them."""
 
 
 class ForwardMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8):

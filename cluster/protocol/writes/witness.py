@@ -2,8 +2,8 @@
 
 A value is chosen once a majority has accepted it under one ballot, and any node may count those votes (Lamport, "Paxos
 Made Simple", 2001, section 2.3). The primary tells a distant coordinator as soon as its own replica has accepted the
-write. The coordinator then asks the *witness*, a nearby replica that is usually its own. If two replicas are a quorum,
-that saves the round trip in which the other votes would travel to the primary and the outcome would travel back.
+write. The coordinator then asks the *witnesses*, nearby replicas that form a majority with the primary. That saves the
+round trip in which the other votes would travel to the primary and the outcome would travel back.
 """
 
 from kvstore.cluster.protocol.messages.replication import PeerResult, RecordReply

@@ -116,7 +116,7 @@ PATCHES: dict[str, list[tuple[object, str, object]]] = {
     "comparing-prepares": [(FastPathRules, "may_share_prepare", _return_false)],
     "transaction-groups": [(transaction_service.TransactionService, "_may_join_group", _return_false)],
     "joint-confirmation": [(StepRunner, "check_locally", _return_none)],
-    "early-replies": [(forwarder, "choose_witness", _return_none), (lock_proxy, "choose_witness", _return_none)],
+    "early-replies": [(forwarder, "choose_witnesses", _return_none), (lock_proxy, "choose_witnesses", _return_none)],
     "range-preparation": [(SummaryPreparer, "note", _return_none)],
     "direct-reads": [(FileStore, "read_direct", lambda *_, **__: UNSET)],
     "rejection-delay": [(RejectionDelay, "on_rejection", lambda *_: 0.0)],
