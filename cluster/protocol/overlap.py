@@ -4,8 +4,8 @@ Overlapping quorums guarantee that one of the R replicas has acknowledged the wr
 weak write, though. The replica may have deferred the write, or a strong proposal may have displaced it, and an older
 value may have the higher ballot because it was proposed again or got a new TTL. Three rules close these gaps:
 
-1. A replica's reply to a read includes its newest displaced write of the key. That may be a deferred write, unless
-   the read is strong and R < N: such a read need not see a write with W = 1, and would have to wait for its merge.
+1. A replica's reply to a read includes its newest displaced write of the key. That may be a deferred write. A strong
+   read would have to wait for its merge, so it asks for one only if their quorums overlap (`must_find_deferred`).
 2. A replica keeps such a write until its own record shows it, and not only until a majority has committed it. A read
    can ask the other replicas before that commit, and this one afterwards.
 3. A read compares each weak write in the replies with its result by version, as a merge would (reader.py).
@@ -14,9 +14,15 @@ value may have the higher ballot because it was proposed again or got a new TTL.
 from collections.abc import Iterable
 
 from kvstore.cluster.model.changes import Merge
+from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.acceptor import ballot_in
 from kvstore.cluster.protocol.messages.replication import RecordReply
 from kvstore.storage.record import Record, is_intent
+
+
+def must_find_deferred(needed: int, n: int) -> bool:
+    """Return True if a read of `needed` replicas overlaps a write below a majority, which may be deferred."""
+    return needed + max(majority(n) - 1, 1) > n
 
 
 def lacks(record: Record | None, write: Record) -> bool:

@@ -68,8 +68,8 @@ class _Read:
 @dataclass(eq=False, kw_only=True)
 class StrongRead(_Read):
     majority: int
-    reads_all: bool = False
-    """True if `needed` is the number of replicas, so that the read must find deferred writes too."""
+    wants_deferred: bool = False
+    """True if the read must find deferred writes too (overlap.py)."""
 
     def run(self) -> Steps:
         """Run the strong read as a generator that yields the requests to send.
@@ -77,7 +77,7 @@ class StrongRead(_Read):
         Return the record that a majority holds, or NeedsReadBack if the key's primary must decide.
         """
         nearest = self.first[0]
-        read = partial(ReadRecord, self.key, wants_deferred=self.reads_all)
+        read = partial(ReadRecord, self.key, wants_deferred=self.wants_deferred)
         replies = yield SendRequest(read(value=False), self.needed, self.first, value_from=nearest, hedge=True)
         held = self._store_records(replies)
         agreed = self._agreement(held)

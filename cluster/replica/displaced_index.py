@@ -16,7 +16,7 @@ from kvstore.storage.record import Record, is_intent
 
 
 class DisplacedIndex:
-    """A deferred write has only one acknowledgement, so most reads may ignore it, and need not wait for its merge."""
+    """A deferred write is on a minority, so most strong reads may ignore it, and need not wait for its merge."""
 
     def __init__(self, cache: RecordCache) -> None:
         self._cache = cache

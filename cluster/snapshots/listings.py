@@ -49,6 +49,7 @@ from kvstore.cluster.protocol.messages.snapshots import (
     SealRange,
     SnapshotAck,
 )
+from kvstore.cluster.protocol.overlap import must_find_deferred
 from kvstore.cluster.snapshots.errors import ListingTooLarge, SnapshotGone
 from kvstore.storage.ranges import KeyRange, RangeQuery
 from kvstore.storage.record import Record
@@ -176,10 +177,10 @@ class SnapshotListings:
             if votes_below_quorum(topology, asked, needed) is None:
                 break
         name = context.random.randbytes(12).hex()
-        reads_all = needed == topology.n
+        wants_deferred = must_find_deferred(needed, topology.n)
         replies = await broadcast(
             context.transport,
-            dict.fromkeys(asked, MarkRange(name, topology.epoch, list(listing.ranges), wants_deferred=reads_all)),
+            dict.fromkeys(asked, MarkRange(name, topology.epoch, list(listing.ranges), wants_deferred=wants_deferred)),
             listing.deadline_s - self._now_s(),
             is_enough=lambda replies: votes_below_quorum(topology, _acknowledged(replies), needed) is None,
             stragglers_s=stragglers_s,
@@ -190,7 +191,7 @@ class SnapshotListings:
             if MarkRefused(MarkRefusal.TOO_MANY) in replies.values():
                 return NodeOverloaded(1.0)
             return TimedOut(needed, votes, topology.names(marked)) if self._now_s() >= listing.deadline_s else None
-        if _has_unsettled_keys(listing, replies, reads_all=reads_all):
+        if _has_unsettled_keys(listing, replies, wants_deferred=wants_deferred):
             self._services.notify(asked, DropMark(name))
             return None
         # Another listing may have skipped the values that had expired by the time to which the clock has caught up.
@@ -316,14 +317,14 @@ class SnapshotListings:
         return list(filter(self._context.transport.is_alive, self._topology().by_node_id))
 
 
-def _has_unsettled_keys(listing: _Listing, replies: Mapping[int, PeerResult], *, reads_all: bool) -> bool:
+def _has_unsettled_keys(listing: _Listing, replies: Mapping[int, PeerResult], *, wants_deferred: bool) -> bool:
     """Note the keys that need a strong read, and return True if the attempt must fail.
 
     A full reply may leave out more of them. A read of all replicas merges the named ones, which makes room for those.
     """
     named = [reply.lacking for reply in replies.values() if isinstance(reply, SnapshotAck)]
     listing.unsettled = {key: size for sizes in named for key, size in sizes.items() if key not in listing.settled}
-    return bool(listing.unsettled) or (reads_all and any(len(sizes) >= LACKING_KEYS_MAX for sizes in named))
+    return bool(listing.unsettled) or (wants_deferred and any(len(sizes) >= LACKING_KEYS_MAX for sizes in named))
 
 
 def _acknowledged(replies: Mapping[int, PeerResult]) -> list[int]:

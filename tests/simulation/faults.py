@@ -1096,7 +1096,7 @@ MUTANTS = (
         "deferred-write-vanishes",
         "a deferred write stays visible until the replica at its coordinator's site has it",
         "a weak read misses an earlier weak write through the same node",
-        lambda: [patch.object(Handover, "is_own_copy_enough", lambda *_: True)],
+        lambda: [patch.object(Handover, "counts_own_copy", lambda *_: True)],
         large_sites.OPTIONS,
         large_sites.merge_before_the_local_replica,
     ),
@@ -1360,7 +1360,7 @@ MUTANTS = (
         "quorum-no-handover",
         "A coordinator that is no replica has a replica store a deferred write.",
         "A read of all replicas misses a write that only its coordinator has.",
-        lambda: [patch.object(Handover, "is_own_copy_enough", lambda *_: True)],
+        lambda: [patch.object(Handover, "counts_own_copy", lambda *_: True)],
         replace(_QUORUMS, nodes=5),
     ),
     Mutant(

@@ -45,7 +45,13 @@ class DigestReads:
         """The requests that are still collecting keys, by node id."""
 
     def add(
-        self, node_id: int, key: bytes, record: Record | None, read: PendingRead, epoch: int, reads_all: bool = False
+        self,
+        node_id: int,
+        key: bytes,
+        record: Record | None,
+        read: PendingRead,
+        epoch: int,
+        wants_deferred: bool = False,
     ) -> None:
         """Ask a replica, at the end of this event loop iteration, whether it holds the same record for a key."""
         if not self.pending:
@@ -53,7 +59,7 @@ class DigestReads:
         digest_read = self.pending.get(node_id)
         if digest_read is None:
             digest_read = self.pending[node_id] = _DigestReadCall(self._context, epoch)
-        if reads_all:
+        if wants_deferred:
             digest_read.wants_deferred = True
         digest_read.keys.append(key)
         digest_read.reads.append((read, record))

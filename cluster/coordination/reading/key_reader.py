@@ -35,7 +35,7 @@ from kvstore.cluster.model.requests import (
     WriteOk,
 )
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult, ReadRecord, RecordReply
-from kvstore.cluster.protocol.overlap import lacks
+from kvstore.cluster.protocol.overlap import lacks, must_find_deferred
 from kvstore.cluster.protocol.reader import Agreed, NeedsReadBack, NewestRecord, StrongRead, WeakRead
 from kvstore.cluster.protocol.writes.retries import LoggedResult
 from kvstore.cluster.runtime.tasks import await_callback, call_safely
@@ -128,11 +128,15 @@ class KeyReader:
         two_are_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
         if two_are_enough and alive[0] == own_id:
             state = self._replica.peek_readable(request.key)
-            reads_all = topology.n == 2 or not is_strong  # A weak read shows deferred writes too.
-            if self._displaced.newest and state and self._displaced.is_lacking(request.key, state.record, reads_all):
+            wants_deferred = not is_strong or must_find_deferred(2, topology.n)
+            if (
+                self._displaced.newest
+                and state
+                and self._displaced.is_lacking(request.key, state.record, wants_deferred)
+            ):
                 state = None
             if state is not None and not needs_read_back(self.context, state.record):
-                self._digest_reads.add(alive[1], request.key, state.record, read, topology.epoch, reads_all)
+                self._digest_reads.add(alive[1], request.key, state.record, read, topology.epoch, wants_deferred)
                 return
         read.start()
 
@@ -293,8 +297,9 @@ class _ReadRun:
         while votes(first) < needed:
             first = alive[: len(first) + 1]
         if request.level is Level.STRONG:
+            finds_deferred = must_find_deferred(needed, topology.n)
             self._read = StrongRead(
-                key, majority=topology.majority, needed=needed, first=first, votes=votes, reads_all=needed == topology.n
+                key, majority=topology.majority, needed=needed, first=first, votes=votes, wants_deferred=finds_deferred
             )
         else:
             targets = alive if request.level is Level.EVENTUAL and reader.own_id not in alive else first

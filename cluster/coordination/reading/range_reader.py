@@ -31,6 +31,7 @@ from kvstore.cluster.model.requests import ReplicasUnavailable, TimedOut
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult
 from kvstore.cluster.protocol.messages.snapshots import MarkRefusal, MarkRefused, ReadMarkedRange
+from kvstore.cluster.protocol.overlap import must_find_deferred
 from kvstore.storage.ballot import NONE
 from kvstore.storage.ranges import UNLIMITED, RangeBlock, RangeQuery
 
@@ -144,7 +145,7 @@ class RangeReader:
 
         With `needs_copies`, a key is undecided unless that many replicas hold the same record of it.
         """
-        wants_deferred = not is_strong or needed == topology.n
+        wants_deferred = not is_strong or must_find_deferred(needed, topology.n)
         read = _BlockRead(topology, snapshot, needed, deadline_s, wants_deferred, {}, needs_copies)
         block = await self._read(read, query, is_strong)
         if isinstance(block, MergedBlock):

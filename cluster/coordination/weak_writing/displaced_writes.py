@@ -39,6 +39,8 @@ INTERVAL_S = 0.5
 """The pause between attempts to re-propose weak writes that replicas rejected or overwrote. Such a write is usually
 superseded by the strong write that competed with it, and the pause gives that strong write time to commit.
 """
+COORDINATOR_MERGE_S = 1.0
+"""A replica leaves the merge of a deferred write to its coordinator for this long, plus four round trips."""
 CONCURRENT_MERGES_MAX = 512
 """The limit on weak writes that are re-proposed at once. It leaves half of DEFERRED_MERGES_MAX to client requests."""
 CONCURRENT_BYTES_MAX = 4 << 20
@@ -89,6 +91,8 @@ class DisplacedWrites:
         """The number of running proposals for each key that has any."""
         self._retrying: dict[bytes, int] = {}
         """The size of each key's write that is being re-proposed in the background."""
+        self._left_to_peer_until_s: dict[bytes, float] = {}
+        """An entry is removed together with the key's last stored write."""
         self._queue: deque[bytes] = deque()
         self._failures_left = FAILURES_MAX
         self._versions = PendingVersions()
@@ -168,6 +172,12 @@ class DisplacedWrites:
 
         self._services.replica.states.store_displaced(key, record, on_durable)
 
+    def store_for_peer(self, key: bytes, record: Record, on_stored: Callable[[], None]) -> None:
+        """Store another node's deferred write, and leave that node the time to merge it."""
+        wait_s = self._context.peer_health.distances.read_timeout_s(COORDINATOR_MERGE_S)
+        self._left_to_peer_until_s[key] = self._context.clock.monotonic_s() + wait_s
+        self.store(key, record, on_stored)
+
     def _mark_deferred(self, key: bytes, record: Record) -> None:
         if record.version in self._records.get(key, ()) and record.version >= self.deferred.get(key, record).version:
             self.deferred[key] = record
@@ -219,6 +229,8 @@ class DisplacedWrites:
         record = records[max(records)]
         if self._is_merged_by_coordinator(key, record):
             self._remove_up_to(key, record.version)
+            return
+        if self._context.clock.monotonic_s() < self._left_to_peer_until_s.get(key, 0.0) and key not in self.deferred:
             return
         self._retrying[key] = stored_size(key, record)
         if record.value is not None and self._is_majority_full(key):
@@ -370,3 +382,4 @@ class DisplacedWrites:
             self._delete_from_disk(key, old)
         if not records:
             self._records.pop(key, None)
+            self._left_to_peer_until_s.pop(key, None)

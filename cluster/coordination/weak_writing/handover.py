@@ -1,7 +1,7 @@
-"""Gives a replica a copy of a deferred write whose coordinator is no replica of the key.
+"""Gives the nearest replicas copies of a deferred write, until as many have it as its `w` requires.
 
-Reads ask only replicas, so the coordinator's own copy cannot be the one that `w=1` requires. The coordinator keeps that
-copy all the same, because its own reads must show the write, and it is the node that starts the merge.
+Reads ask only replicas, so the coordinator's own copy counts only if it is one. The coordinator keeps that copy all the
+same, because its own reads must show the write, and it is the node that starts the merge.
 
 During a membership change, only a node that is in both replica sets counts. Either set may be the one that remains.
 """
@@ -30,31 +30,39 @@ class Handover:
         self._displaced = displaced
         self._can_store = can_store
 
-    def is_own_copy_enough(self, key: bytes) -> bool:
+    def counts_own_copy(self, key: bytes) -> bool:
         return self._services.node_id in self._services.topology().lasting_replicas_of(key)
 
+    def missing_copies(self, key: bytes, needed: int) -> int:
+        """Return how many other replicas must store a deferred write that needs this many copies."""
+        return needed - self.counts_own_copy(key)
+
     def targets(self, key: bytes) -> tuple[int, ...]:
-        """Return the replicas that seem able to keep a deferred write of the key, nearest first."""
-        health = self._services.context.peer_health
-        replicas = self._services.topology().lasting_replicas_of(key)
+        """Return the other replicas that seem able to keep a deferred write of the key, nearest first."""
+        services = self._services
+        health = services.context.peer_health
+        replicas = [node_id for node_id in services.topology().lasting_replicas_of(key) if node_id != services.node_id]
         running = [*filter(health.is_writable, replicas), *health.unverified(replicas)]
-        return tuple(sorted(running, key=self._services.remoteness))
+        return tuple(sorted(running, key=services.remoteness))
 
-    def run(self, key: bytes, record: Record, is_needed: Callable[[], bool]) -> Generator[Step, Replies, int | None]:
-        """Ask the nearest replica, and then all, until one has stored the write or that is no longer needed.
+    def run(
+        self, key: bytes, record: Record, copies: int, is_needed: Callable[[], bool]
+    ) -> Generator[Step, Replies, list[int]]:
+        """Ask the nearest replicas, and then all, until `copies` have stored the write or that is no longer needed.
 
-        Return the id of that replica, or None. The caller must enforce the timeout.
+        Return the ids of those that have. The caller must enforce the timeout.
         """
+        holders: list[int] = []
         for attempt in count():
-            if not is_needed():
+            if not (missing := copies - len(holders)) > 0 or not is_needed():
                 break
-            if targets := self.targets(key)[: None if attempt else 1]:
-                replies = yield SendRequest(StoreDeferred(key, record), 1, targets, hedge=True)
-                if holders := [node_id for node_id, reply in replies if type(reply) is WriteStored]:
-                    return holders[0]
-            if attempt:
-                yield Backoff(attempt)
-        return None
+            if attempt > 1:
+                yield Backoff(attempt - 1)
+            others = tuple(node_id for node_id in self.targets(key) if node_id not in holders)
+            if targets := others[: None if attempt else missing]:
+                replies = yield SendRequest(StoreDeferred(key, record), min(missing, len(targets)), targets, hedge=True)
+                holders += [node_id for node_id, reply in replies if type(reply) is WriteStored]
+        return holders
 
     def handle(self, request: StoreDeferred, respond: Respond, token: int) -> None:
         """Store a peer's deferred write as a displaced write, and reply once it is on disk."""
@@ -63,13 +71,13 @@ class Handover:
             respond(token, rejection)
             return
         self._services.context.ballots.absorb(record.ballot)
-        self._displaced.store(
-            key, record, lambda: respond(token, WriteStored() if self.is_own_copy_enough(key) else _NO_REPLICA)
+        self._displaced.store_for_peer(
+            key, record, lambda: respond(token, WriteStored() if self.counts_own_copy(key) else _NO_REPLICA)
         )
 
     def _rejection(self, key: bytes, record: Record) -> Unhealthy | None:
         services = self._services
-        if not self.is_own_copy_enough(key):
+        if not self.counts_own_copy(key):
             return _NO_REPLICA
         partition = services.trees.partition_of(key)
         purged = max(

@@ -68,16 +68,16 @@ class WeakRound(Round[WeakWriteContext]):
     def _has_failed(self, position: int) -> bool:
         """Wait for all replies, because only they can prove that no replica has the write.
 
-        A refusal can be enough for a write that needs one acknowledgement, but this node's own replica replies soon.
+        Refusals can be enough for a write that may be deferred, but this node's own replica replies soon.
         """
         replies = self._replies
         if len(replies) == len(self.targets):
             return True
         own_id = self.owner.services.node_id
-        if self._quorum > 1 or position not in self._skipped_by or (own_id in self.targets and own_id not in replies):
+        if position not in self._skipped_by or (own_id in self.targets and own_id not in replies):
             return False
         run = WeakWriteRun(self.owner, self.writes[position], self.request.accepts[position].record, self.topology)
-        return any(run.is_granted(reply) for _, reply in self._replies_to(position))
+        return sum(run.is_granted(reply) for _, reply in self._replies_to(position)) >= self._quorum
 
     def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
         """Acknowledge the writes that enough replicas have on disk, after storing hints for unreachable replicas.

@@ -4,8 +4,8 @@ A write ends in one of these ways:
 
 * Enough replicas accept it. The write succeeds. Hints for replicas that seem to be down are on disk before the
   response is sent. Replicas that turn out to be down get theirs later (minority_writes.py).
-* It needs one acknowledgement, and a replica refuses it or would do so. The write is deferred (displaced_writes.py),
-  and succeeds once it is on this node's disk. If this node is no replica, one must store it too (handover.py).
+* It needs fewer replicas than a majority, and a replica refuses it or would do so. The write is deferred
+  (displaced_writes.py), and succeeds once it is on the disks of this node and of enough replicas (handover.py).
 * It is an eventual write that needs one acknowledgement, and no replica accepts it. The write still succeeds:
     - If no replica is reachable, or none replies in time, it is stored as an only-copy hint. Messages that were
       already sent may still arrive, under the same ballot.
@@ -17,6 +17,7 @@ A write ends in one of these ways:
 A hint never counts as one of several requested copies.
 """
 
+from collections.abc import Sequence
 from enum import Enum, auto
 from functools import partial
 from typing import assert_never
@@ -82,15 +83,17 @@ class WeakWriteContext:
         return not self._health.flags or self._health.serves_weak_alone
 
     def may_defer(self, write: PendingWrite, record: Record) -> bool:
-        """Return True if the write may be acknowledged once it is on one replica's disk, to be merged afterwards.
+        """Return True if the write may be acknowledged once enough replicas have stored it, to be merged afterwards.
 
         A write that asks for a majority may not, even if that is one replica, because no atomic operation may miss it.
+        A strong read of the previous release finds a deferred write only if it asks all replicas.
         """
-        key = write.key
-        needs_one = write.batch.needed == 1 < self._topology().majority
-        if not (needs_one and self._can_store(key, record) and self.may_hold_only_copy):
+        key, needed = write.key, write.batch.needed
+        is_minority = needed < self._topology().majority and (needed == 1 or self.services.gate.is_open)
+        if not (is_minority and self._can_store(key, record) and self.may_hold_only_copy):
             return False
-        return self.handover.is_own_copy_enough(key) or bool(self.handover.targets(key))
+        missing = self.handover.missing_copies(key, needed)
+        return not missing or missing <= len(self.handover.targets(key))
 
     def _can_store(self, key: bytes, record: Record) -> bool:
         return self.is_able and self.displaced.has_merge_capacity and self.hints.has_capacity(key, record)
@@ -248,26 +251,34 @@ class WeakWriteRun(HasDeadline):
         if self._phase is Phase.RESERVING:
             self._enter(Phase.STORING)
             self._shared.displaced.defer(self._key, self._record, self._on_deferred_stored, self._on_merged)
-            if not self._shared.handover.is_own_copy_enough(self._key):
-                self._hand_over()
+            if missing := self._shared.handover.missing_copies(self._key, self._write.batch.needed):
+                self._hand_over(missing)
 
     def _on_deferred_stored(self) -> None:
         """If a membership change has begun to move the key away meanwhile, only the merge acknowledges the write."""
         self._follow(is_deferred=True)
-        if self._shared.handover.is_own_copy_enough(self._key):
-            self._acknowledge_stored(self._shared.services.node_id)
+        if not self._shared.handover.missing_copies(self._key, self._write.batch.needed):
+            self._acknowledge_stored(self._own_copy())
 
-    def _hand_over(self) -> None:
+    def _hand_over(self, copies: int) -> None:
         commits = self._shared.services.commits
         when_stored = partial(commits.on_durable, commits.ticket)
 
-        def on_end(replica: int | None = None) -> None:
-            if replica is not None or self._write.batch.is_hintable:
-                when_stored(partial(self._acknowledge_stored, replica))
+        def on_stored(others: Sequence[int]) -> None:
+            holders = (*self._own_copy(), *others)
+            if len(holders) >= self._write.batch.needed or self._write.batch.is_hintable:
+                self._acknowledge_stored(holders)
 
-        steps = self._shared.handover.run(self._key, self._record, lambda: self._phase is not Phase.REPORTED)
+        def on_end(others: Sequence[int] = ()) -> None:
+            when_stored(partial(on_stored, others))
+
+        steps = self._shared.handover.run(self._key, self._record, copies, lambda: self._phase is not Phase.REPORTED)
         deadline_s = self._write.batch.replica_deadline_s
         ProtocolDriver(self._context, self._key, steps, deadline_s, on_end, on_end, node_ids=self._node_ids).start()
+
+    def _own_copy(self) -> tuple[int, ...]:
+        """Return this node's id if its stored copy counts as that of a replica."""
+        return (self._shared.services.node_id,) if self._shared.handover.counts_own_copy(self._key) else ()
 
     def _on_merged(self, outcome: WriteOk) -> None:
         self._shared.minority_writes.discard(self._record.version)
@@ -289,12 +300,11 @@ class WeakWriteRun(HasDeadline):
 
     def _on_hint_stored(self) -> None:
         self._follow()
-        self._acknowledge_stored(None)
+        self._acknowledge_stored(())
 
     def _on_displaced_stored(self) -> None:
         self._follow()
-        is_replica = self._shared.handover.is_own_copy_enough(self._key)
-        self._acknowledge_stored(self._shared.services.node_id if is_replica else None)
+        self._acknowledge_stored(self._own_copy())
 
     def _follow(self, is_deferred: bool = False) -> None:
         """Note that the write is on this node's disk, from where it will be delivered to the replicas."""
@@ -302,14 +312,17 @@ class WeakWriteRun(HasDeadline):
         if self._phase is not Phase.REPORTED:
             self._shared.minority_writes.add(self._key, self._record, (), needs_hint=False, is_deferred=is_deferred)
 
-    def _acknowledge_stored(self, replica: int | None) -> None:
-        """Acknowledge a write that no replica has accepted. `replica` is the one that shows it to reads, if any."""
+    def _acknowledge_stored(self, replicas: Sequence[int]) -> None:
+        """Acknowledge a write that no replica has accepted. `replicas` are those that show it to reads."""
         if not self._shared.may_hold_only_copy:
             self._fail()
             return
-        is_shown = replica is not None
-        name = self._shared.services.topology().name_of(self._shared.services.node_id if replica is None else replica)
-        self._report(WriteOk(self._record.version, 1, (name,), True, deferred=is_shown, unreplicated=not is_shown))
+        services = self._shared.services
+        names = tuple(sorted(map(services.topology().name_of, replicas or (services.node_id,))))
+        is_shown = bool(replicas)
+        self._report(
+            WriteOk(self._record.version, len(names), names, True, deferred=is_shown, unreplicated=not is_shown)
+        )
 
     # -- outcomes ----------------------------------------------------------------------------------------------------
 

@@ -146,7 +146,7 @@ class OverlapModel(RegisterModel):
 
     def _read_strong(self, node: int, needed: int, first: tuple[int, ...]) -> Steps:
         read = self.overlap_rules.strong_read(
-            KEY, majority=MAJORITY, needed=needed, first=first, reads_all=needed == REPLICAS
+            KEY, majority=MAJORITY, needed=needed, first=first, wants_deferred=needed == REPLICAS
         )
         end = yield from self._run_with_retries(read.run(), node)
         if end is None or isinstance(end, Agreed):
