@@ -17,6 +17,7 @@ from typing import Any
 
 import click
 
+from kvstore.api.parsers.addresses import parse_site_counts
 from kvstore.api.parsers.durations import parse_seconds
 from kvstore.api.parsers.text_files import read_text, redact_path
 from kvstore.api.paths import CLUSTER
@@ -47,7 +48,7 @@ CLUSTER_FILE = "cluster.json"
 READINESS_INTERVAL_S = 1.0
 """How often, during startup, each node that is not ready yet is asked why."""
 
-_DEV_ONLY_OPTIONS = ("--nodes", "--base-port", "--restart-after", "--zones", "--new-cluster")
+_DEV_ONLY_OPTIONS = ("--nodes", "--base-port", "--restart-after", "--zones", "--sites", "--new-cluster")
 """The options of `dev` whose environment variables must not be passed on to the nodes."""
 
 RESTART_AFTER = ParsedType("duration", lambda text: None if text == "never" else parse_seconds(text))
@@ -102,6 +103,14 @@ def write_json(path: Path, content: Mapping[str, Any]) -> None:
         file.write(json.dumps(content, indent=2).encode() + b"\n")
 
 
+def _parse_sites(text: str) -> tuple[str, ...]:
+    """Return a zone for each node."""
+    counts = parse_site_counts(text)
+    if sum(counts.values()) > 9:
+        raise ValueError("the sites may have at most 9 nodes together")
+    return tuple(f"{site}/{number + 1}" for site, count in counts.items() for number in range(count))
+
+
 def _parse_root_token_file(text: str) -> Any:
     try:
         return next(setting for setting in SETTINGS if setting.name == "root_token_file").read(text)
@@ -120,6 +129,12 @@ def _parse_root_token_file(text: str) -> Any:
 )
 @option("--replicas", type=click.IntRange(1, 9), help="Number of nodes that store each key. [default: 3]")
 @option("--zones", type=ZONES, metavar="A,B,...", help="Zones, assigned to the nodes round-robin.")
+@option(
+    "--sites",
+    type=ParsedType("sites", _parse_sites),
+    metavar="A=3,B=3,...",
+    help="Sites with their numbers of nodes, which all store every key. This replaces --nodes, --replicas and --zones.",
+)
 @option("--new-cluster", is_flag=True, help="Run a copied --data directory as a separate cluster on other ports.")
 @option(
     "--restart-after",
@@ -135,6 +150,7 @@ def _parse_root_token_file(text: str) -> Any:
 def dev_command(
     *,
     data: Path,
+    sites: tuple[str, ...] | None,
     new_cluster: bool,
     restart_after: float | None,
     root_token_file: Path | None,
@@ -146,6 +162,10 @@ def dev_command(
     they are ready, DATA/cluster.json lists their addresses, where DATA is the --data directory. Each node logs to
     DATA/NAME/node.log.
     """
+    if sites is not None:
+        if any(layout_options[name] is not None for name in ("nodes", "replicas", "zones")):
+            raise click.UsageError("--sites cannot be combined with --nodes, --replicas or --zones.")
+        layout_options |= {"nodes": len(sites), "replicas": len(sites), "zones": sites}
     data_dir = data.absolute()
     layout = resolve_layout(data_dir, layout_options, new_cluster)
     refuse_busy_ports(layout, "stop that process, or choose other ports with --base-port and another --data directory")

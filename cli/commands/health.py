@@ -47,23 +47,24 @@ class _Answer(NamedTuple):
     "--without-zone", multiple=True, metavar="ZONE", help="With --cluster, leave out this zone's members. Repeatable."
 )
 @click.option(
+    "--without-site", multiple=True, metavar="SITE", help="With --cluster, leave out this site's members. Repeatable."
+)
+@click.option(
     "--ignore-policies", is_flag=True, help="With --cluster, pass even if a prefix's policy needs more than a majority."
 )
 @connection_options
 @output_option("With json, print a failed check as a JSON error.")
 @click.pass_obj
-def health_command(
-    options: CliOptions, cluster: bool, without: Sequence[str], without_zone: Sequence[str], ignore_policies: bool
-) -> ExitCode:
+def health_command(options: CliOptions, cluster: bool, ignore_policies: bool, **without: Sequence[str]) -> ExitCode:
     """Check that every endpoint is ready to serve requests.
 
     The exit code is 0 if all endpoints are ready, 5 if one is not, and 7 if a token is missing or was rejected. The
     reasons are printed on stderr. A member of an engine such as etcd is ready if it serves a strong read.
 
     With --cluster, the exit code is 0 if the cluster serves all keys, and 5 if it does not or no node responds. Add
-    --without or --without-zone to ask whether members may stop. A member that is sick, recovering, starting or stopping
-    then counts as missing too. These two options need a token if the cluster has tokens. One endpoint that reaches most
-    members is enough.
+    --without, --without-zone or --without-site to ask whether members may stop. A member that is sick, recovering,
+    starting or stopping then counts as missing too. These options need a token if the cluster has tokens. One endpoint
+    that reaches most members is enough.
 
     A key needs a majority of its replicas, or more if the r, w or writes_need of its policy demands that. So no member
     may stop while a prefix needs all replicas, unless you accept its outage with --ignore-policies.
@@ -72,9 +73,11 @@ def health_command(
     check uses that node's certificate and root token.
     """
     if cluster:
-        return _check_cluster(options, {"without": without, "without-zone": without_zone}, ignore_policies)
-    if without or without_zone or ignore_policies:
-        raise click.UsageError("--without, --without-zone and --ignore-policies need --cluster.")
+        return _check_cluster(
+            options, {name.replace("_", "-"): names for name, names in without.items()}, ignore_policies
+        )
+    if any(without.values()) or ignore_policies:
+        raise click.UsageError("--without, --without-zone, --without-site and --ignore-policies need --cluster.")
     if not options.targets_cluster:
         return _check_store(options)
     code, reasons = ExitCode.DONE, []

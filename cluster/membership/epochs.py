@@ -8,6 +8,7 @@ their quorums intersect. cluster/rebalancing/topology_register.py makes sure tha
 chosen.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import assert_never
 
@@ -35,7 +36,8 @@ from kvstore.cluster.membership.topology import (
 )
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.keys import TOKENS_KEY
-from kvstore.cluster.model.placement import rebalance_replica_sets
+from kvstore.cluster.model.placement import rebalance_replica_sets, rebalance_sites
+from kvstore.cluster.model.sites import has_sites, site_of, spread_replicas
 from kvstore.storage.ballot import NODE_IDS_MAX
 from kvstore.storage.keyspace import partition_of
 
@@ -81,7 +83,9 @@ def begin_change(
         voters=topology.voters,
         members=members,
         replicas=draft.replicas,
-        placement=_compute_placement(sets, members, draft.replicas, empty, balance=Balance() in steps),
+        placement=_compute_placement(
+            sets, members, draft.replicas, draft.site_counts(), empty, balance=Balance() in steps
+        ),
         joining=tuple(member.node_id for member in joining),
         given_up=tuple(node_id for node_id in leaving if node_id in dead),
     )
@@ -176,7 +180,7 @@ def force_change(
     }
     owners = [surviving.get(partition, node_ids) for partition, node_ids in enumerate(topology.owners)]
     sets = [list(map(topology.name_of, node_ids)) for node_ids in owners]
-    placement = _compute_placement(sets, members, topology.replicas, ())
+    placement = _compute_placement(sets, members, topology.replicas, {}, ())
     dead = tuple(node_id for node_id in topology.by_node_id if node_id not in survivors)
     steps = ["recover", *(str(Leave(name)) for name in topology.names(dead))]
     if may_lose_token_writes(topology, intact) and not keep_tokens:
@@ -199,11 +203,21 @@ def force_change(
 
 
 def _compute_placement(
-    sets: list[list[str]], members: Sequence[Member], replicas: int, joining: Collection[str], balance: bool = False
+    sets: list[list[str]],
+    members: Sequence[Member],
+    replicas: int,
+    site_counts: Mapping[str, int],
+    joining: Collection[str],
+    balance: bool = False,
 ) -> Placement:
+    """Without `site_counts`, a cluster with sites spreads its replicas evenly over them."""
     zones = {member.name: member.zone for member in members}
     node_ids = {member.name: member.node_id for member in members}
-    placed = rebalance_replica_sets(sets, zones, replicas, joining=joining, balance=balance)
+    if has_sites(zones.values()):
+        counts = site_counts or spread_replicas(zones.values(), replicas)
+        placed = rebalance_sites(sets, zones, counts, joining=joining, balance=balance)
+    else:
+        placed = rebalance_replica_sets(sets, zones, replicas, joining=joining, balance=balance)
     return tuple(tuple(node_ids[name] for name in names) for names in placed)
 
 
@@ -226,6 +240,25 @@ class _ChangeDraft:
         self.members = dict(topology.by_name)
         self.replicas = topology.replicas
         self.replacements: dict[str, str] = {}
+        self._chosen_counts: Mapping[str, int] = {}
+        self._kept_counts = topology.sites if topology.n == topology.replicas else {}
+
+    def site_counts(self) -> Mapping[str, int]:
+        """Return the replicas of each site, or nothing if they are to be spread. Raises InvalidChange.
+
+        A site that keeps too few nodes gets fewer replicas, for which the plan is refused. Later steps may mend that.
+        """
+        nodes = Counter(site_of(member.zone) for member in self.members.values())
+        if self._chosen_counts and nodes[""]:
+            raise InvalidChange("Not every member has a site. First stage a zone such as east/rack1 for each member")
+        for site, count in self._chosen_counts.items():
+            if nodes[site] < count:
+                raise InvalidChange(
+                    f"Too few nodes: the site {site} would have {nodes[site]} for {count} replicas. Stage the join of "
+                    "more nodes first, or give the site fewer replicas"
+                )
+        counts = self._chosen_counts or self._kept_counts
+        return {site: min(count, nodes[site]) for site, count in counts.items() if count and nodes[site]}
 
     def apply(self, step: MembershipStep) -> None:
         match step:
@@ -245,8 +278,8 @@ class _ChangeDraft:
                 self.members[name] = replace(self._member(name), peer_host=host, peer_port=port)
             case SetZone(name, zone):
                 self.members[name] = replace(self._member(name), zone=zone)
-            case SetReplicas(replicas):
-                self.replicas = replicas
+            case SetReplicas(replicas, sites):
+                self.replicas, self._chosen_counts, self._kept_counts = replicas, dict(sites), {}
             case Balance():
                 pass  # It moves partitions, but changes no member.
             case _:

@@ -4,6 +4,8 @@ together.
 
 import msgspec
 
+from kvstore.cluster.model.sites import describe_counts
+
 
 class _Step(msgspec.Struct, frozen=True, tag_field="step", tag=str.lower):
     """Base class of the steps of a membership change. In JSON, "step" gives the kind, as in {"step": "join", "name":
@@ -52,10 +54,15 @@ class SetZone(_Step, frozen=True, tag="zone"):
     zone: str
 
 
-class SetReplicas(_Step, frozen=True, tag="replicas"):
+class SetReplicas(_Step, frozen=True, tag="replicas", omit_defaults=True):
     """A membership step that changes the replication factor."""
 
     replicas: int
+    sites: tuple[tuple[str, int], ...] = ()
+    """The number of replicas at each site, if the operator has chosen them. They add up to `replicas`."""
+
+    def __str__(self) -> str:
+        return f"replicas {describe_counts(dict(self.sites)) or self.replicas}"
 
 
 class Balance(_Step, frozen=True):

@@ -5,7 +5,7 @@ epoch number. A request uses one topology from start to finish, and replicas als
 epoch. The quorums of any two consecutive epochs intersect, so a topology change does not disturb requests in flight.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
 from functools import cached_property
@@ -19,6 +19,7 @@ import msgspec
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.placement import replica_set
 from kvstore.cluster.model.shared_order import shared_orders
+from kvstore.cluster.model.sites import has_sites, site_of, smaller_sites
 from kvstore.cluster.protocol.quorum import JointVotes, VoteCounter
 from kvstore.storage.ballot import NODE_IDS_MAX
 from kvstore.storage.keyspace import partition_of, slices_of
@@ -215,6 +216,22 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return tuple(tuple(self.by_name[name].node_id for name in names) for names in sets)
 
     @cached_property
+    def sites(self) -> dict[str, int]:
+        """Return the number of replicas that each site has of every key. It is empty unless the cluster has sites."""
+        lasting = [
+            member for member in self.members if self.change is None or member.node_id not in self.change.joining
+        ]
+        if not has_sites([member.zone for member in lasting]):
+            return {}
+        counts = Counter(site_of(self.by_node_id[node_id].zone) for node_id in self.owners[0])
+        return {site: counts[site] for site in sorted({site_of(member.zone) for member in self.members} - {""})}
+
+    @cached_property
+    def _at_smaller_sites(self) -> set[int]:
+        smaller = smaller_sites(self.sites)
+        return {member.node_id for member in self.members if site_of(member.zone) in smaller}
+
+    @cached_property
     def replica_sets(self) -> tuple[Placement, ...]:
         """Return, for each partition, the replica sets in which a request needs a majority.
 
@@ -244,7 +261,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     @cached_property
     def shared_order(self) -> dict[tuple[int, ...], tuple[int, ...]]:
         """Map each entry of `replica_ids` to its replica set's order of preference. Future owners come last."""
-        orders = shared_orders(self.owners)
+        orders = shared_orders(self.owners, self._at_smaller_sites)
         return {
             node_ids: (*orders.get(frozenset(owners), ()), *node_ids[len(owners) :])
             for owners, node_ids in zip(self.owners, self.replica_ids, strict=True)
@@ -276,8 +293,11 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def fingerprint(self) -> int:
-        """Return a 32-bit checksum that almost certainly differs between two different topologies of one epoch."""
-        return crc32(encode_topology(self))
+        """Return a 32-bit checksum that almost certainly differs between two different topologies of one epoch.
+
+        The previous release would derive other replicas and primaries from zones with sites, so it must not agree.
+        """
+        return crc32(encode_topology(self), 1 if self.sites else 0)
 
     @cached_property
     def _names(self) -> dict[int, str]:

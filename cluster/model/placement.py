@@ -7,6 +7,8 @@ Replicas are spread over zones: a zone gets a second replica only when every zon
 Rendezvous hashing needs no agreement between nodes, but it is only as even as a random assignment. A membership change
 needs agreement anyway, so it starts from the current placement and counts replicas: those that have to move go from the
 most loaded nodes to the least loaded ones. Balancing also arranges the replicas in groups (replica_groups.py).
+
+In a cluster with sites (sites.py), all this happens separately for each site. The nodes of smaller sites come last.
 """
 
 from bisect import bisect_left, insort
@@ -16,6 +18,7 @@ from hashlib import blake2b
 from itertools import islice
 
 from kvstore.cluster.model.replica_groups import ONE_REPLICA, grouped_sets
+from kvstore.cluster.model.sites import has_sites, smaller_sites, spread_replicas, zones_by_site
 
 _CHOICES_MAX = 4
 """When a replica is placed, the number of equally good candidates from which a hash picks one. Four are enough to
@@ -32,6 +35,19 @@ def replica_set(partition: int, zones: Mapping[str, str], replicas: int) -> tupl
 
     `zones` maps the name of every member to its zone. The result has min(replicas, members) names.
     """
+    if not has_sites(zones.values()):
+        return _spread_over_zones(partition, zones, replicas)
+    counts = spread_replicas(zones.values(), replicas)
+    smaller = smaller_sites(counts)
+    chosen = [
+        (site not in smaller, _score(partition, name), name)
+        for site, own_zones in zones_by_site(zones).items()
+        for name in _spread_over_zones(partition, own_zones, counts[site])
+    ]
+    return tuple(name for *_, name in sorted(chosen, reverse=True))
+
+
+def _spread_over_zones(partition: int, zones: Mapping[str, str], replicas: int) -> tuple[str, ...]:
     by_score = sorted(zones, key=lambda name: (_score(partition, name), name), reverse=True)
     chosen: list[str] = []
     used: Counter[str] = Counter()
@@ -79,6 +95,30 @@ def rebalance_replica_sets(
         if is_allowed and _count_distinct(grouped) < _count_distinct(after):
             after = grouped
     return _order_by_preference(sets, after, in_all_sets=balance)
+
+
+def rebalance_sites(
+    sets: Sequence[Sequence[str]],
+    zones: Mapping[str, str],
+    counts: Mapping[str, int],
+    *,
+    joining: Collection[str] = (),
+    balance: bool = False,
+) -> list[tuple[str, ...]]:
+    """Do what rebalance_replica_sets() does, with a number of replicas for each site."""
+    smaller = smaller_sites(counts)
+    first: list[list[str]] = [[] for _ in sets]
+    last: list[list[str]] = [[] for _ in sets]
+    for site, own_zones in zones_by_site(zones).items():
+        if counts.get(site):
+            own_sets = [[name for name in names if name in own_zones] for names in sets]
+            placed = rebalance_replica_sets(own_sets, own_zones, counts[site], joining=joining, balance=balance)
+            for names, own in zip(last if site in smaller else first, placed, strict=True):
+                names.extend(own)
+    # The order of a set stays only if it still has the same nodes in front.
+    before = [old[: len(new)] if {*old[: len(new)]} == {*new} else old for old, new in zip(sets, first, strict=True)]
+    ordered = _order_by_preference(before, first, in_all_sets=balance)
+    return [(*front, *back) for front, back in zip(ordered, last, strict=True)]
 
 
 def _count_distinct(sets: Iterable[Iterable[str]]) -> int:

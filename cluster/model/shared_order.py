@@ -5,11 +5,17 @@ stored. Every node computes it from the placement, so changing this function nee
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 
 
-def shared_orders(placement: Iterable[Iterable[int]]) -> dict[frozenset[int], tuple[int, ...]]:
-    """Return the order of preference of each replica set, such that the nodes are first for similar shares of keys."""
+def shared_orders(
+    placement: Iterable[Iterable[int]],
+    last: Set[int] = frozenset(),
+) -> dict[frozenset[int], tuple[int, ...]]:
+    """Return the order of preference of each replica set, such that the nodes are first for similar shares of keys.
+
+    The nodes in `last` come after all others.
+    """
     sizes = Counter(frozenset(node_ids) for node_ids in placement)
     sets = sorted(filter(None, sizes), key=lambda node_ids: (-sizes[node_ids], sorted(node_ids)))
     load: Counter[int] = Counter()
@@ -20,7 +26,7 @@ def shared_orders(placement: Iterable[Iterable[int]]) -> dict[frozenset[int], tu
         for node_ids in sets:
             if (current := primaries.get(node_ids)) is not None:
                 load[current] -= sizes[node_ids]
-            best = min(sorted(node_ids), key=load.__getitem__)
+            best = min(sorted(node_ids - last or node_ids), key=load.__getitem__)
             if current is None or load[best] < load[current]:
                 primaries[node_ids] = best
                 has_moved = True
@@ -29,7 +35,9 @@ def shared_orders(placement: Iterable[Iterable[int]]) -> dict[frozenset[int], tu
     orders = {}
     for node_ids in sets:  # The sets of a failed primary go to different nodes.
         primary = primaries[node_ids]
-        others = sorted(node_ids - {primary}, key=lambda other: (load[other] + taken_over[primary, other], other))
+        others = sorted(
+            node_ids - {primary}, key=lambda other: (other in last, load[other] + taken_over[primary, other], other)
+        )
         taken_over.update({(primary, other): sizes[node_ids] for other in others[:1]})
         orders[node_ids] = (primary, *others)
     return orders

@@ -17,6 +17,7 @@ from kvstore.cluster.membership.topology import ChangePhase, Member, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.locks.register import NotChanged
 from kvstore.cluster.model.policies import PolicyTable
+from kvstore.cluster.model.sites import site_of
 from kvstore.cluster.protocol.messages.rebalancing import MeasurePartition, MeasurePartitionReply
 from kvstore.cluster.rebalancing import readiness
 from kvstore.cluster.rebalancing.outcomes import (
@@ -234,6 +235,9 @@ class MembershipAdmin:
         awaited = {step.name if isinstance(step, Join) else step.new for step in joins} - topology.by_name.keys()
         await poll_until(lambda: awaited <= {item.name for item in self.candidates()}, CANDIDATE_TIMEOUT_S)
         first = epochs.begin_change(topology, steps, self.candidates(), self._services.down_members(topology))
+        assert first.change is not None
+        if any(site_of(member.zone) for member in first.change.members) and not self._services.gate.is_open:
+            raise epochs.InvalidChange(self._services.gate.refusal("a zone with a site"))
         if self.founds_alone and len(topology.members) == 1 < len(first.members):
             name, peers = topology.members[0].name, ",".join(member.peer for member in first.members[1:])
             raise epochs.InvalidChange(

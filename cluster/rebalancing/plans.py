@@ -13,6 +13,7 @@ from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model import policy_overlap
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.policies import PolicyTable
+from kvstore.cluster.model.sites import describe_counts, has_sites, site_of
 from kvstore.cluster.protocol.messages.rebalancing import MeasurePartitionReply
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, DataLoss, MemberShare, Transfer
 
@@ -55,7 +56,7 @@ def build_plan(
         bytes=sum(transfer.bytes for transfer in copied),
         may_fail=max(spare, 0),
         warnings=(*_member_warnings(before, first, change, down), *_replication_warnings(before, change)),
-        refusals=tuple(_refusals(first, change, down)),
+        refusals=(*_refusals(first, change, down), *_site_refusals(before, change)),
     )
 
 
@@ -127,6 +128,29 @@ def _refusals(first: Topology, change: MembershipChange, down: Collection[int]) 
         )
 
 
+def _site_refusals(before: Topology, change: MembershipChange) -> Iterator[str]:
+    without = [member.name for member in change.members if not site_of(member.zone)]
+    if 0 < len(without) < len(change.members):
+        yield (
+            f"Either all members or none must have a site, but {', '.join(without)} would have none. Stage a zone "
+            "such as east/rack1 for each with `kvstore cluster zone`"
+        )
+    elif not without and len(change.placement[0]) < min(before.n, change.replicas):
+        yield (
+            "Too few nodes: a site would have fewer nodes than replicas. Stage the join of another node, or fewer "
+            "replicas with `kvstore cluster replicas`"
+        )
+
+
+def _site_warnings(change: MembershipChange) -> Iterator[str]:
+    sites = {member.node_id: site_of(member.zone) for member in change.members}
+    counts = Counter(map(sites.__getitem__, change.placement[0]))
+    if unused := sorted(set(sites.values()) - counts.keys()):
+        yield f"These sites will store nothing: {', '.join(unused)}. Give them replicas with `kvstore cluster replicas`"
+    if vital := sorted(site for site, count in counts.items() if counts.total() - count < majority(counts.total())):
+        yield f"With the replicas {describe_counts(counts)}, strong requests fail while {' or '.join(vital)} is down"
+
+
 def _member_warnings(
     before: Topology, first: Topology, change: MembershipChange, down: Collection[int]
 ) -> Iterator[str]:
@@ -160,7 +184,9 @@ def _replication_warnings(before: Topology, change: MembershipChange) -> Iterato
     if n < 3:
         yield f"With {replicas} per key, strong requests fail while {'that' if n == 1 else 'either'} replica is down"
     yield from shared_machine_warnings({member.node_id: member.peer for member in change.members}, change.placement)
-    if any(zones.values()):
+    if has_sites(zones.values()):
+        yield from _site_warnings(change)
+    elif any(zones.values()):
         if without := [member.name for member in change.members if not member.zone]:
             yield (
                 f"No zone is set for {', '.join(without)}. Nodes without a zone together count as one extra zone. "

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.api.parsers.addresses import parse_address, parse_name
+from kvstore.api.parsers.addresses import parse_address, parse_name, parse_site_counts
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, DashArgumentCommand, ParsedType, common_options, option
@@ -54,6 +54,13 @@ def _run(action: Callable[[ClusterActions], Awaitable[None]]) -> None:
 
     options: CliOptions = click.get_current_context().obj
     with_nodes(options, lambda nodes: action(ClusterActions(nodes, options.output)))
+
+
+def _parse_replica_count(text: str) -> int | dict[str, int]:
+    return parse_site_counts(text) if "=" in text else int(click.IntRange(1, 9).convert(text, None, None))
+
+
+REPLICA_COUNT = ParsedType("count", _parse_replica_count)
 
 
 def _stage(step: str, **fields: object) -> None:
@@ -132,9 +139,12 @@ def zone(name: str, zone_name: str) -> None:
 
 
 @cluster_command.command("replicas")
-@click.argument("count", type=click.IntRange(1, 9), metavar="N")
-def replicas(count: int) -> None:
-    """Stage changing the number of replicas per key to N."""
+@click.argument("count", type=REPLICA_COUNT, metavar="N")
+def replicas(count: int | dict[str, int]) -> None:
+    """Stage changing the number of replicas per key to N.
+
+    A cluster with sites spreads N evenly over them. To choose their numbers, write N as east=3,west=3,north=1.
+    """
     _stage("replicas", replicas=count)
 
 

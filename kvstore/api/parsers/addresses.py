@@ -73,10 +73,27 @@ class InvalidEndpoint(InvalidSyntax):
 
 
 def parse_name(text: str) -> str:
-    """Validate the name of a node, a cluster or a zone, and return it."""
+    """Validate the name of a node, a cluster or a site, and return it."""
     if 0 < len(text) <= NAME_CHARACTERS_MAX and text[0] in _NAME_FIRST and _NAME_REST.issuperset(text):
         return text
     raise ValueError("a name must be 1 to 63 characters from a-z, 0-9, '.' and '-', beginning with a letter or digit")
+
+
+def parse_zone(text: str) -> str:
+    """Validate a zone, which is a name or has the form SITE/NAME, and return it."""
+    try:
+        return "/".join(map(parse_name, text.split("/", 1)))
+    except ValueError as error:
+        raise ValueError(f"{error}, and a zone may also be two names, as in east/rack1") from None
+
+
+def parse_site_counts(text: str) -> dict[str, int]:
+    """Parse a number for each site, such as `east=3,west=3,north=1`."""
+    pairs = [part.strip().partition("=") for part in text.split(",")]
+    counts = {parse_name(site): int(count) for site, _, count in pairs if re.fullmatch("[1-9]", count)}
+    if len(counts) < len(pairs):
+        raise ValueError("each site must appear once, with a number from 1 to 9, as in east=3,west=3,north=1")
+    return counts
 
 
 def parse_address(text: str, port_min: int = 1) -> HostPort:
@@ -308,6 +325,6 @@ def _parse_member(text: str) -> MemberAddress:
         )
     try:
         peer = parse_address(address)
-        return MemberAddress(parse_name(name), peer.host, peer.port, parse_name(zone) if at else "")
+        return MemberAddress(parse_name(name), peer.host, peer.port, parse_zone(zone) if at else "")
     except ValueError as error:
         raise ValueError(f"{error} (the invalid member is {text!r})") from None

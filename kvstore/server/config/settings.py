@@ -26,6 +26,7 @@ from kvstore.api.parsers.addresses import (
     parse_host,
     parse_members,
     parse_name,
+    parse_zone,
     split_addresses,
 )
 from kvstore.api.parsers.text_files import read_token
@@ -97,7 +98,7 @@ def _parse_advertised(text: str) -> HostPort | None:
 
 
 def _parse_zone(text: str) -> str:
-    return parse_name(text) if text else ""
+    return parse_zone(text) if text else ""
 
 
 def _parse_slow_request_s(text: str) -> float:
@@ -211,8 +212,8 @@ class NodeConfig:
     )
     zone: str = _setting(
         _Value("ZONE", "", _parse_zone),
-        "The failure domain of this node, such as a rack or a data centre. Replicas are spread across zones. Defaults "
-        "to the node's zone in --members.",
+        "The failure domain of this node, such as a rack or a data centre. Replicas are spread across zones. A zone "
+        "such as east/rack1 also names a site. Defaults to the node's zone in --members.",
     )
     """This node's zone, or an empty string. The other nodes learn the zone when they first connect to this node."""
     cluster_name: str = _setting(

@@ -108,6 +108,7 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     problems: bool = False
     without: tuple[str, ...] = ()
     without_zone: tuple[str, ...] = ()
+    without_site: tuple[str, ...] = ()
     partition: int = 0
     key: bytes = b""
     at_least: int = 0

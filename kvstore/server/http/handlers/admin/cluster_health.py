@@ -6,6 +6,7 @@ from msgspec.structs import asdict, replace
 
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.sites import site_of
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.http.access.authorization import TOKENS_UNCONFIRMED
 from kvstore.server.http.parsing.parameters import QueryParams
@@ -62,10 +63,13 @@ def cluster_health(
 
 
 def _members_to_stop(topology: Topology, params: QueryParams) -> set[str]:
-    """Return the names of the members that the query leaves out. Raises BadRequest for an unknown name or zone."""
+    """Return the names of the members that the query leaves out. Raises BadRequest for an unknown name."""
     if unknown := [name for name in params.without if name not in topology.by_name]:
         raise invalid_parameter("without", f"the cluster has no member named {unknown[0]!a:.80}")
     zones = {member.zone for member in topology.members if member.zone}
     if unknown := [zone for zone in params.without_zone if zone not in zones]:
         raise invalid_parameter("without-zone", f"the cluster has no zone named {unknown[0]!a:.80}")
-    return {*params.without, *(member.name for member in topology.members if member.zone in params.without_zone)}
+    if unknown := [site for site in params.without_site if site not in topology.sites]:
+        raise invalid_parameter("without-site", f"the cluster has no site named {unknown[0]!a:.80}")
+    stopped = {zone for zone in zones if zone in params.without_zone or site_of(zone) in params.without_site}
+    return {*params.without, *(member.name for member in topology.members if member.zone in stopped)}

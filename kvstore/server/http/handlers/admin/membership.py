@@ -9,7 +9,7 @@ from typing import Annotated
 
 from msgspec import UNSET, Struct, UnsetType
 
-from kvstore.api.parsers.addresses import parse_address, parse_name
+from kvstore.api.parsers.addresses import parse_address, parse_name, parse_zone
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.membership import steps
 from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
@@ -95,15 +95,15 @@ class ZoneBody(EmptyBody):
     zone: Annotated[
         str,
         documented(
-            "The new zone, in the same format as a node name, or an empty string for no zone.",
-            pattern="^([a-z0-9][a-z0-9.-]{0,62})?$",
+            "The new zone, as a name like that of a node, as SITE/NAME, or as an empty string for no zone.",
+            pattern="^([a-z0-9][a-z0-9.-]{0,62}(/[a-z0-9][a-z0-9.-]{0,62})?)?$",
         ),
     ]
 
     def step(self) -> steps.MembershipStep:
         """Return the membership change step that sets the member's zone. Raises BadRequest."""
         return steps.SetZone(
-            _parse_field("name", self.name, parse_name), self.zone and _parse_field("zone", self.zone, parse_name)
+            _parse_field("name", self.name, parse_name), self.zone and _parse_field("zone", self.zone, parse_zone)
         )
 
 
@@ -111,15 +111,23 @@ class ReplicasBody(EmptyBody):
     """The body of POST /v1/cluster/replicas."""
 
     replicas: Annotated[
-        int,
-        documented(f"The number of replicas of each key, from 1 to {REPLICAS_MAX}.", minimum=1, maximum=REPLICAS_MAX),
+        int | dict[str, int],
+        documented(
+            f"The number of replicas of each key, from 1 to {REPLICAS_MAX}. In a cluster with sites, this may be an "
+            "object with the number for each site."
+        ),
     ]
 
     def step(self) -> steps.MembershipStep:
         """Return the membership change step that sets the number of replicas. Raises BadRequest."""
-        if not 1 <= self.replicas <= REPLICAS_MAX:
-            raise invalid_parameter("replicas", f"the number of replicas must be from 1 to {REPLICAS_MAX}")
-        return steps.SetReplicas(self.replicas)
+        sites = {} if isinstance(self.replicas, int) else self.replicas
+        total = self.replicas if isinstance(self.replicas, int) else sum(sites.values())
+        if not 1 <= total <= REPLICAS_MAX or min(sites.values(), default=1) < 1:
+            raise invalid_parameter(
+                "replicas", f"each number of replicas and their sum must be from 1 to {REPLICAS_MAX}"
+            )
+        named = ((_parse_field("replicas", site, parse_name), count) for site, count in sites.items())
+        return steps.SetReplicas(total, tuple(sorted(named)))
 
 
 class BalanceBody(EmptyBody):

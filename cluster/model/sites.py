@@ -1,0 +1,44 @@
+"""Sites, which are groups of zones that are near each other, such as the racks of a region.
+
+The site is the part of a zone before its slash, as in `east/rack1`. Only a cluster in which every member's zone has
+that form has sites. Each site then holds the same number of replicas of every partition. The topology stores no such
+numbers, because they follow from its placement.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+
+
+def site_of(zone: str) -> str:
+    """Return the zone's site, or "" if it names none."""
+    site, slash, _ = zone.partition("/")
+    return site if slash else ""
+
+
+def has_sites(zones: Collection[str]) -> bool:
+    return bool(zones) and all(map(site_of, zones))
+
+
+def zones_by_site(zones: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    """Split a map from member names to zones by site, in the order of the sites' names."""
+    sites = sorted(set(map(site_of, zones.values())))
+    return {site: {name: zone for name, zone in zones.items() if site_of(zone) == site} for site in sites}
+
+
+def spread_replicas(zones: Iterable[str], replicas: int) -> Counter[str]:
+    """Divide the replicas evenly among the sites, as far as they have nodes. Larger sites get the remainder."""
+    nodes = Counter(map(site_of, zones))
+    counts = Counter[str]()
+    for _ in range(min(replicas, nodes.total())):
+        with_room = (site for site in nodes if counts[site] < nodes[site])
+        counts[min(with_room, key=lambda site: (counts[site], -nodes[site], site))] += 1
+    return counts
+
+
+def smaller_sites(counts: Mapping[str, int]) -> set[str]:
+    """Return the sites that have fewer replicas than another. They only break ties, and come last as primaries."""
+    return {site for site, count in counts.items() if count < max(counts.values())}
+
+
+def describe_counts(counts: Mapping[str, int]) -> str:
+    return ",".join(f"{site}={count}" for site, count in sorted(counts.items()))
