@@ -55,7 +55,7 @@ class _Answer(NamedTuple):
 @connection_options
 @output_option("With json, print a failed check as a JSON error.")
 @click.pass_obj
-def health_command(options: CliOptions, cluster: bool, ignore_policies: bool, **without: Sequence[str]) -> ExitCode:
+def health_command(options: CliOptions, /, cluster: bool, ignore_policies: bool, **without: Sequence[str]) -> ExitCode:
     """Check that every endpoint is ready to serve requests.
 
     The exit code is 0 if all endpoints are ready, 5 if one is not, and 7 if a token is missing or was rejected. The

@@ -134,9 +134,9 @@ class NodeServices:
         return await await_callback(partial(self.context.submit, key, change, needed, deadline_s))
 
     def remoteness(self, node_id: int) -> tuple[int, int, bool]:
-        """Return a sort key that puts near nodes first, and among those, this node's zone. Penalised ones are last."""
+        """Return a sort key that puts near nodes first, and among those, this site or zone. Penalised ones are last."""
         peer_health = self.context.peer_health
         members = self.topology().by_node_id
         own, other = members.get(self.node_id), members.get(node_id)
-        is_own_zone = own and other and own.zone == other.zone
+        is_own_zone = own and other and own.zone.partition("/")[0] == other.zone.partition("/")[0]
         return peer_health.read_penalty(node_id), peer_health.distances.rank(node_id), not is_own_zone

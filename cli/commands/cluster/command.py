@@ -57,7 +57,11 @@ def _run(action: Callable[[ClusterActions], Awaitable[None]]) -> None:
 
 
 def _parse_replica_count(text: str) -> int | dict[str, int]:
-    return parse_site_counts(text) if "=" in text else int(click.IntRange(1, 9).convert(text, None, None))
+    if "=" in text:
+        return parse_site_counts(text)
+    if text not in map(str, range(1, 10)):
+        raise ValueError(f"{text} is not in the range 1<=x<=9")
+    return int(text)
 
 
 REPLICA_COUNT = ParsedType("count", _parse_replica_count)
