@@ -66,7 +66,7 @@ def test_every_option_has_an_environment_variable_except_the_listed_ones() -> No
     without_variable -= {"get --max-staleness", "exists --max-staleness"}  # a variable must not make reads stale
     for command in ("policy set", "policy update", "token create"):
         without_variable.remove(f"{command} --literal")  # a variable must not turn off the check of prefixes
-    for flag in ("cluster", "without", "without-zone", "ignore-policies"):
+    for flag in ("cluster", "without", "without-zone", "without-site", "ignore-policies"):
         without_variable.remove(f"health --{flag}")  # a variable must not change what a health check asks
     with_file_option = {option.split()[0] for option in without_variable if option.endswith(" --file")}
     assert with_file_option == {"put", "get"}

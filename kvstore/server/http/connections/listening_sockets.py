@@ -17,7 +17,14 @@ from dataclasses import dataclass
 import structlog
 
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
-from kvstore.server.http.admission.intake import ARRIVAL_COST, CONNECTION_COST, CREDIT, Intake, kind_of
+from kvstore.server.http.admission.intake import (
+    ARRIVAL_COST,
+    CONNECTION_COST,
+    CREDIT,
+    WAITING_CONNECTIONS_MAX,
+    Intake,
+    kind_of,
+)
 
 BACKLOG = 4_096
 """How many connections may wait to be accepted, and how many accepted ones may wait for their turn.
@@ -31,7 +38,7 @@ ACCEPT_RETRY_S = 0.1
 PEEKED_BYTES = 1_024
 """How much of a waiting socket's first request is looked at, to choose its queue."""
 FIRST_BYTES_S = 0.01
-"""How long a busy node waits for those bytes."""
+"""How long a flooded node waits for those bytes."""
 STARTED_POLL_S = 0.005
 _LINUX_TCP_ESTABLISHED = b"\x01"
 log = structlog.get_logger()
@@ -127,7 +134,8 @@ class ListeningSockets:
             if self._intake.credit > 0:
                 self.start(client, is_overdue=False)
             else:
-                self._enqueue(client, address[0] if address else "", looks_again=True)
+                is_flood = self._intake.waiting > WAITING_CONNECTIONS_MAX
+                self._enqueue(client, address[0] if address else "", looks_again=is_flood)
 
     def _enqueue(self, client: socket.socket, host: str, looks_again: bool = False) -> None:
         """A client sends its request just after it has connected. Without that, a renewal would wait with a flood."""

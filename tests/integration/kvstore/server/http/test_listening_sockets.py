@@ -60,10 +60,10 @@ async def test_health_check_overtakes_the_connections_of_a_flood(monkeypatch: py
     assert position < 0.75 * CLIENTS
 
 
-async def test_busy_node_chooses_the_queue_of_a_connection_by_bytes_that_follow_its_accept(monkeypatch) -> None:
+async def test_flooded_node_chooses_the_queue_of_a_connection_by_bytes_that_follow_its_accept(monkeypatch) -> None:
     monkeypatch.setattr(listening_sockets, "FIRST_BYTES_S", 0.0)
     intake, queues = Intake(), []
-    intake.credit = 0
+    intake.credit, intake.waiting = 0, listening_sockets.WAITING_CONNECTIONS_MAX + 1
     monkeypatch.setattr(intake, "wait", lambda name, waiting: (queues.append(name), waiting.client.close()))
     sockets = ListeningSockets(protocol_factory=asyncio.Protocol, intake=intake, room=lambda: 1)
     await sockets.open("127.0.0.1", 0)
