@@ -45,7 +45,7 @@ async def submit(node, request, author=None):
     outcome = await await_callback(lambda on_outcome: begin(node, request, on_outcome, author))
     if isinstance(outcome, Refused):
         return outcome.outcome
-    if isinstance(outcome, RetryRefused) and outcome.reason is Reason.NOT_REPLICATED:
+    if isinstance(outcome, RetryRefused) and outcome.reason in (Reason.NOT_REPLICATED, Reason.ERASURE_UNKNOWN):
         return Unknown(request.needed, 0, (), None)  # The client gets the same error code.
     if isinstance(outcome, Exception):
         raise outcome
