@@ -46,7 +46,7 @@ from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.directory_state import COVERED_BY_AGREED_TIME
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.membership.upgrade_gate import MEMBER_PROTOCOLS, UpgradeGate
+from kvstore.cluster.membership.upgrade_gate import MEMBER_PROTOCOLS, UpgradeGate, stored_generations
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY
 from kvstore.cluster.monitors.agreed_time import AgreedTime
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
@@ -144,7 +144,7 @@ class NodeComponents(ABC):
         )
         self.transport = self.relays.transport
         self.peer_health = self.relays.peer_health
-        stored, store = self.engine.metadata.get(MEMBER_PROTOCOLS), partial(self.commits.set_metadata, MEMBER_PROTOCOLS)
+        stored, store = stored_generations(self.engine.metadata), partial(self.commits.set_metadata, MEMBER_PROTOCOLS)
         self.gate = UpgradeGate(self.node_id, self.protocol, self.topology, self.transport.is_alive, stored, store)
         self._build_replica()
         self._build_context()

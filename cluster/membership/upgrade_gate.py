@@ -23,6 +23,16 @@ MEMBER_PROTOCOLS = "member_protocols_23"
 """The node metadata key that stores the generations. It names the protocol that an odd generation stands for."""
 
 
+def generations_of_protocol_22(metadata: Mapping[str, bytes]) -> dict[int, int]:
+    """Return the table that 0.7.0 has stored, in which an odd generation means protocol 22. It never changes again."""
+    return msgspec.json.decode(metadata.get("member_protocols_22", b"{}"), type=dict[int, int])
+
+
+def stored_generations(metadata: Mapping[str, bytes]) -> bytes:
+    """Return the stored table. After an upgrade, the members that 0.7.0 knew are still taken to run it."""
+    return metadata.get(MEMBER_PROTOCOLS) or msgspec.json.encode(dict.fromkeys(generations_of_protocol_22(metadata), 2))
+
+
 class UpgradeGate:
     def __init__(
         self,

@@ -13,6 +13,7 @@ from msgspec import DecodeError, msgpack
 from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
+from kvstore.cluster.membership.upgrade_gate import generations_of_protocol_22
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.register import NotChanged
@@ -44,11 +45,12 @@ class TokenCopies:
             self._stored = msgpack.decode(services.engine.metadata.get(SAVED_TOKENS, b""), type=SavedCopy)
         self._ticket = 0
         """The commit that writes `_stored`."""
+        generations = generations_of_protocol_22(services.engine.metadata)
         self.lease = TokenLease(
             services.node_id,
             services.context.clock,
             services.topology,
-            lambda: services.gate.generations,
+            lambda: generations,
             lambda: not services.health.flags & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING),
             self._stored,
         )

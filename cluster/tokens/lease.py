@@ -8,8 +8,8 @@ acknowledged change from it:
 
 - The topology epoch has changed. The majority is then another one, and a forced recovery can lower the table's version.
 - The member has lost state, and perhaps a copy that it had confirmed.
-- The upgrade gate has recorded another protocol for a member. A data directory can have a copy from before a rollback
-  to a release before 0.7.0, which acknowledged changes without telling the members.
+- The upgrade gate of 0.7.0 has recorded another protocol for a member. A data directory can have a copy from before a
+  rollback to an earlier release, which acknowledged changes without telling the members.
 """
 
 from collections.abc import Callable, Collection, Set
@@ -39,7 +39,7 @@ class SavedCopy(msgspec.Struct, frozen=True):
     cluster_id: str
     copy: TableCopy
     generations: Generations | None = None
-    """Those of the upgrade gate when the member began its own strong read, or None if it needs such a read."""
+    """Those of 0.7.0's upgrade gate when the member began its own strong read, or None if it needs such a read."""
 
 
 class ReadStart(NamedTuple):

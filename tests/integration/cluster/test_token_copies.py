@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import ChangePhase, MembershipChange, initial_topology
-from kvstore.cluster.membership.upgrade_gate import MEMBER_PROTOCOLS
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
 from kvstore.cluster.monitors.agreed_time import AGREED_TIME, RELEASE_MARK
@@ -187,7 +186,7 @@ async def test_saved_copy_grants_no_lease_after_a_rollback_that_the_member_saw()
     assert None not in await m.tables(m.c, m.d, m.e)
     metadata = (await m.cluster.kill(m.d)).metadata
     generations = m.cluster.nodes[m.d].gate.generations | {m.a: 3}
-    metadata[MEMBER_PROTOCOLS] = json.dumps(generations).encode()
+    metadata["member_protocols_22"] = json.dumps(generations).encode()
     await m.cluster.start_node(m.d, m.cluster.nodes[m.d].engine.directory)
     await asyncio.sleep(2)
     assert await m.tables(m.c, m.d, m.e) == [None] * 3
