@@ -246,7 +246,8 @@ class _ChangeDraft:
     def site_counts(self) -> Mapping[str, int]:
         """Return the replicas of each site, or nothing if they are to be spread. Raises InvalidChange.
 
-        A site that keeps too few nodes gets fewer replicas, for which the plan is refused. Later steps may mend that.
+        If members leave, a site gets no more replicas than it has nodes. Such a plan cannot be committed (plans.py),
+        but its steps can be staged, so that the operator can still add a join.
         """
         nodes = Counter(site_of(member.zone) for member in self.members.values())
         if self._chosen_counts and nodes[""]:

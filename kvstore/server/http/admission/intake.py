@@ -62,7 +62,7 @@ REJECTIONS_PER_CREDIT = 3
 response brings a further request, so a node that sent them all could not keep its iterations short.
 """
 SPARE_REQUESTS = 8
-"""Such a queue holds this many requests besides those of the next wave, so that it does not run empty."""
+"""A queue that sheds holds this many requests besides those of its next wave, so that it does not run empty."""
 WAITING_CONNECTIONS_MAX = 200
 """Clients are short of connections if more new ones than this wait for their turn, and further ones keep arriving."""
 ARRIVING_CONNECTIONS_MAX = 4
@@ -114,7 +114,7 @@ class Intake:
         self._is_overloaded = is_overloaded
         self.full_credit = CREDIT
         self.is_yielding = False
-        """True while clients are short of connections. A rejection frees one, and leaves time to start others."""
+        """True while clients are short of connections. Most requests are then rejected, which frees connections."""
         self._served_s = 0.0
         self._iteration_s = 0.0
         """A moving average, which evens out the waves."""
@@ -218,7 +218,7 @@ class ConnectionIntake(Intake):
 
     A flood of clients that connect whenever they have no idle connection feeds itself, until enough connections are
     reused. So new ones start at full speed while they keep arriving, and requests yield to them. Once the arrivals
-    stop, the clients have enough, and the connections that still wait may not take the time of the requests.
+    stop, the clients have enough, and the connections that still wait start slowly, to leave time for requests.
     """
 
     def __init__(self, requests: Intake) -> None:

@@ -1,8 +1,8 @@
 """Rejects most requests of a flood before they are parsed.
 
 Once a full queue of the intake has rejected a request, it stays full for the rest of that event loop iteration. So a
-request from the same address that differs only in its key and its value gets the same response. That halves the
-processor time of a rejection, which decides how much of a flooded node is left for useful work.
+request from the same address that differs only in its key and its value gets the same response. The processor time
+of a rejection decides how much of a flooded node is left for useful work.
 """
 
 import asyncio

@@ -38,7 +38,7 @@ ACCEPT_RETRY_S = 0.1
 PEEKED_BYTES = 1_024
 """How much of a waiting socket's first request is looked at, to choose its queue."""
 FIRST_BYTES_S = 0.01
-"""How long a flooded node waits for those bytes."""
+"""How long a flooded node waits for the first bytes of a new connection before it chooses the queue."""
 STARTED_POLL_S = 0.005
 _LINUX_TCP_ESTABLISHED = b"\x01"
 log = structlog.get_logger()
@@ -138,7 +138,10 @@ class ListeningSockets:
                 self._enqueue(client, address[0] if address else "", looks_again=is_flood)
 
     def _enqueue(self, client: socket.socket, host: str, looks_again: bool = False) -> None:
-        """A client sends its request just after it has connected. Without that, a renewal would wait with a flood."""
+        """Put a socket into the queue for its kind of request.
+
+        With `looks_again`, first wait briefly if no bytes have arrived, so that a renewal is not queued with a flood.
+        """
         if (data := _peek(client)) or not looks_again:
             self._intake.wait((host, "new", kind_of(data)), _WaitingSocket(self, client))
         else:

@@ -102,12 +102,14 @@ class RejectionSender:
             self._paced.add(partial(on_response, response))
         elif cached.status != RATE_LIMITED_STATUS and (delay_s := self._overload.rejection_delay.delay_s):
             self._overload.rejection_delay.cached_count += 1
-            asyncio.get_running_loop().call_later(_limited(delay_s, request), self._send_cached, on_response, response)
+            asyncio.get_running_loop().call_later(
+                _within_timeout(delay_s, request), self._send_late_copy, on_response, response
+            )
         else:
             on_response(response)
         return True
 
-    def _send_cached(self, on_response: OnResponse, response: Response) -> None:
+    def _send_late_copy(self, on_response: OnResponse, response: Response) -> None:
         self._overload.rejection_delay.cached_count -= 1
         on_response(response)
 
@@ -173,7 +175,7 @@ class RejectionSender:
         """Send a 429 or 503 response after a delay or at once, and cache it if `rejects_again` is given."""
         request = context.request
         if delay_s and context.is_fully_received:  # A body that is still arriving would use memory during the delay.
-            self._send_later(context, response, _limited(delay_s, request))
+            self._send_later(context, response, _within_timeout(delay_s, request))
         else:
             context.send(response)
         may_cache = not ((delay_s and response.status == RATE_LIMITED_STATUS) or context.is_call)
@@ -209,7 +211,7 @@ class RejectionSender:
         request.parse_cache[request.method] = cached
 
 
-def _limited(delay_s: float, request: AnyRequest) -> float:
+def _within_timeout(delay_s: float, request: AnyRequest) -> float:
     query = request.raw_path.partition("?")[2]
     return min(delay_s, DELAY_SHARE_MAX * timeout_in_query(query)) if query else delay_s
 

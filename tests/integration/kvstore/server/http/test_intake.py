@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.server.http import server
 from kvstore.server.http.admission import intake, overload
+from kvstore.server.http.connections.header_cache import HeaderCache
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.integration.kvstore.server.http.probes import connections, metric, wait_until
 from tests.integration.kvstore.server.http.raw_http import LIVEZ, VERSION_AND_HOST, connect, put, read_response
@@ -160,6 +161,8 @@ async def test_rejection_is_repeated_only_for_requests_that_differ_in_key_and_va
     queues = node.server.service.overload.intake
     monkeypatch.setattr(queues, "is_full", lambda name: True)
     queues.credit = 0
+    parsed, parse = [], HeaderCache.parse
+    monkeypatch.setattr(HeaderCache, "parse", lambda cache, data: parsed.append(data) or parse(cache, data))
     renewal, pipelining, *flooding = streams
     for number, (_, writer) in enumerate(flooding):
         writer.write(put(b"flood%d" % number, b"v"))
@@ -167,6 +170,7 @@ async def test_rejection_is_repeated_only_for_requests_that_differ_in_key_and_va
     pipelining[1].write(put(b"a", b"v") + put(b"b", b"v"))
     responses = [await read_response(stream) for stream in flooding]
     assert {response.status for response in responses} == {503}
+    assert sum(b"/flood" in data for data in parsed) < len(flooding) / 2
     assert len({response.headers for response in responses}) == len(flooding)
     assert (await read_response(renewal)).status == 200
     statuses = [(await read_response(pipelining)).status for _ in range(2)]
