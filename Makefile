@@ -229,7 +229,7 @@ bench-vault: $(VENV)/.develops
 	@$(BIN)/python -m tests.e2e.consul.programs.compare_vault $(RUNS:%=--runs %)
 
 # Compares kvstore with etcd when the members are at three sites: round trips per call, failover, and a site that is cut
-# off. RTT_MS sets the round trip time between sites, and PARTS="round-trips failover cut-off" selects parts.
+# off. RTT_MS sets the round trip time between sites, and PARTS="round-trips failover regions" selects parts.
 RTT_MS ?= 60
 PARTS ?=
 bench-sites: $(VENV)/.develops

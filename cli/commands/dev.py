@@ -17,7 +17,6 @@ from typing import Any
 
 import click
 
-from kvstore.api.parsers.addresses import parse_site_counts
 from kvstore.api.parsers.durations import parse_seconds
 from kvstore.api.parsers.text_files import read_text, redact_path
 from kvstore.api.paths import CLUSTER
@@ -25,7 +24,7 @@ from kvstore.backends.credentials import VARIABLES
 from kvstore.cli.common.admin.local_ports import NODES_MAX, base_port_option, refuse_busy_ports
 from kvstore.cli.common.admin.overview import ClusterOverview
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.cli.common.options import NewPath, ParsedType, env_variable_for, option
+from kvstore.cli.common.options import SITES, NewPath, ParsedType, env_variable_for, option
 from kvstore.cli.common.signals import install_signal_handlers, run
 from kvstore.cli.common.terminal.output import note
 from kvstore.cluster.runtime.workers import for_each_concurrently
@@ -41,14 +40,16 @@ from kvstore.tools.local.cluster import (
     LocalCluster,
     NodeExited,
 )
-from kvstore.tools.local.node_process import NodeProcess
+from kvstore.tools.local.links import LinkProxies, proxy_addresses
+from kvstore.tools.local.node_process import NodePlan, NodeProcess
 
 CLUSTER_FILE = "cluster.json"
 """The file that lists the addresses and process ids of the nodes. It exists only while the nodes run."""
 READINESS_INTERVAL_S = 1.0
 """How often, during startup, each node that is not ready yet is asked why."""
+RTT_S_MAX = 1.0
 
-_DEV_ONLY_OPTIONS = ("--nodes", "--base-port", "--restart-after", "--zones", "--sites", "--new-cluster")
+_DEV_ONLY_OPTIONS = ("--nodes", "--base-port", "--restart-after", "--zones", "--sites", "--rtt", "--new-cluster")
 """The options of `dev` whose environment variables must not be passed on to the nodes."""
 
 RESTART_AFTER = ParsedType("duration", lambda text: None if text == "never" else parse_seconds(text))
@@ -103,12 +104,10 @@ def write_json(path: Path, content: Mapping[str, Any]) -> None:
         file.write(json.dumps(content, indent=2).encode() + b"\n")
 
 
-def _parse_sites(text: str) -> tuple[str, ...]:
-    """Return a zone for each node."""
-    counts = parse_site_counts(text)
-    if sum(counts.values()) > 9:
-        raise ValueError("the sites may have at most 9 nodes together")
-    return tuple(f"{site}/{number + 1}" for site, count in counts.items() for number in range(count))
+def _parse_rtt(text: str) -> float:
+    if not 0 < (seconds := parse_seconds(text)) <= RTT_S_MAX:
+        raise ValueError(f"the round-trip time must be above 0 and at most {RTT_S_MAX:g} s; write it as in 80ms")
+    return seconds
 
 
 def _parse_root_token_file(text: str) -> Any:
@@ -131,10 +130,11 @@ def _parse_root_token_file(text: str) -> Any:
 @option("--zones", type=ZONES, metavar="A,B,...", help="Zones, assigned to the nodes round-robin.")
 @option(
     "--sites",
-    type=ParsedType("sites", _parse_sites),
+    type=SITES,
     metavar="A=3,B=3,...",
     help="Sites with their numbers of nodes, which all store every key. This replaces --nodes, --replicas and --zones.",
 )
+@option("--rtt", type=ParsedType("duration", _parse_rtt), help="Round-trip time to add between sites, such as 80ms.")
 @option("--new-cluster", is_flag=True, help="Run a copied --data directory as a separate cluster on other ports.")
 @option(
     "--restart-after",
@@ -150,7 +150,8 @@ def _parse_root_token_file(text: str) -> Any:
 def dev_command(
     *,
     data: Path,
-    sites: tuple[str, ...] | None,
+    sites: dict[str, int] | None,
+    rtt: float | None,
     new_cluster: bool,
     restart_after: float | None,
     root_token_file: Path | None,
@@ -165,9 +166,12 @@ def dev_command(
     if sites is not None:
         if any(layout_options[name] is not None for name in ("nodes", "replicas", "zones")):
             raise click.UsageError("--sites cannot be combined with --nodes, --replicas or --zones.")
-        layout_options |= {"nodes": len(sites), "replicas": len(sites), "zones": sites}
+        layout = Layout().with_sites(sites)
+        layout_options |= {"nodes": layout.nodes, "replicas": layout.replicas, "zones": layout.zones}
     data_dir = data.absolute()
     layout = resolve_layout(data_dir, layout_options, new_cluster)
+    if rtt is not None and not layout.sites():
+        raise click.UsageError("--rtt needs a cluster with sites. Add --sites, as in --sites east=3,west=3,north=1.")
     refuse_busy_ports(layout, "stop that process, or choose other ports with --base-port and another --data directory")
     try:
         make_private_directory(data_dir)
@@ -185,7 +189,27 @@ def dev_command(
     if root_token_file is not None:
         environment[env_variable_for("--root-token-file")] = str(root_token_file.absolute())
     plans = layout.plans(data_dir, environment, *(["--new-cluster"] if new_cluster else []))
-    return run(_run_cluster(layout, LocalCluster(plans, _log), data_dir, restart_after))
+    if rtt is None:
+        return run(_run_cluster(layout, LocalCluster(plans, _log), data_dir, restart_after))
+    return run(_run_apart(layout, plans, rtt, data_dir, restart_after))
+
+
+async def _run_apart(
+    layout: Layout, plans: list[NodePlan], rtt_s: float, data_dir: Path, restart_after_s: float | None
+) -> ExitCode:
+    """Run the cluster behind proxies that delay the messages between its sites."""
+    addresses = proxy_addresses(layout)
+    links = LinkProxies(addresses)
+    sites = layout.sites()
+    links.change(((one, other) for one, other in links.pairs() if sites[one] != sites[other]), delay_s=rtt_s / 2)
+    plans = [addresses[plan.name].behind_proxy(plan) for plan in plans]
+    try:
+        await links.start()
+        return await _run_cluster(layout, LocalCluster(plans, _log), data_dir, restart_after_s)
+    except OSError as error:
+        raise CommandFailed(f"Cannot listen on a peer port: {error.strerror}. Nothing was started.") from error
+    finally:
+        await links.close()
 
 
 async def _run_cluster(
@@ -325,13 +349,16 @@ def _startup_message(layout: Layout, ready_nodes: list[NodeProcess], data_dir: P
     if token_file := ready_nodes[0].access.setting("root_token_file"):
         curl += f" -H @<(sed 's/^/Authorization: Bearer /' {shlex.quote(token_file)})"
         status_flags += f" --token-file {shlex.quote(token_file)}"
+    local = ""
+    if layout.sites():
+        local = f"\n  local     {curl} -X PUT '{urls[0]}?consistency=weak&w=local' -d 'hello from this site'"
     subject = f"{len(ready_nodes)} nodes are" if len(ready_nodes) > 1 else "One node is"
     possessive = "Their" if len(ready_nodes) > 1 else "Its"
     return f"""{subject} ready after {elapsed_s:.1f} s. {possessive} data is in {data_dir}.
 
   strong    {curl} -X PUT '{urls[0]}' -d 'hello'
   weak      {curl} '{urls[1]}?consistency=weak'
-  eventual  {curl} -X PUT '{urls[2]}?consistency=eventual' -d 'hello again'
+  eventual  {curl} -X PUT '{urls[2]}?consistency=eventual' -d 'hello again'{local}
 
 The console is at {ready_nodes[0].url}/ui
 `kvstore status{status_flags}` shows the members. Ctrl-C stops the nodes and keeps their data."""

@@ -14,6 +14,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from kvstore.api.parsers.addresses import parse_site_counts
 from kvstore.api.parsers.durations import parse_seconds
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.global_options import SOURCE_PRECEDENCE, TOKEN_EXPOSURE, CliOptions
@@ -215,12 +216,21 @@ def _parse_key(text: str) -> str:
 
 
 def _parse_replica_count(text: str) -> int | str:
-    """Parse the value of `-r` or `-w`, which is a number, "one", "quorum" or "all"."""
-    if text not in {"one", "quorum", "all"} and not re.fullmatch(r"[0-9]{1,4}", text):
-        raise ValueError(f"{text!r} is not a valid number of replicas; use a number such as 2, or one, quorum or all")
+    """Parse the value of `-r` or `-w`, which is a number, "one", "local", "quorum" or "all"."""
+    if text not in {"one", "local", "quorum", "all"} and not re.fullmatch(r"[0-9]{1,4}", text):
+        raise ValueError(f"{text!r} is not a valid number of replicas; use a number, one, local, quorum or all")
     return int(text) if text.isdigit() else text
 
 
+def _parse_sites(text: str) -> dict[str, int]:
+    counts = parse_site_counts(text)
+    if sum(counts.values()) > 9:
+        raise ValueError("the sites may have at most 9 nodes together")
+    return counts
+
+
+SITES = ParsedType("sites", _parse_sites)
+"""The parameter type for the nodes of a local cluster at each site, such as east=3,west=3,north=1."""
 DURATION = ParsedType("duration", parse_seconds)
 """The parameter type for a duration such as 30, 250ms or 1m. The parsed value is in seconds."""
 KEY = ParsedType("key", _parse_key)
@@ -296,9 +306,11 @@ _consistency_option = stored_option(
     type=CONSISTENCY,
     help="Consistency level of the request. [default: the prefix's policy, or the node's setting]",
 )
-_r_option = stored_option("-r", type=COUNT, help="Replicas that must respond to a read: a number, one, quorum or all.")
+_r_option = stored_option(
+    "-r", type=COUNT, help="Replicas that must respond to a read: a number, one, local, quorum or all."
+)
 _w_option = stored_option(
-    "-w", type=COUNT, help="Replicas that must store a write on disk: a number, one, quorum or all."
+    "-w", type=COUNT, help="Replicas that must store a write on disk: a number, one, local, quorum or all."
 )
 _receipt_option = stored_option(
     "--receipt", is_flag=True, help="Print the consistency level and the replicas that served the request on stderr."

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from kvstore.cluster.commands.command import Command, Kind, OnOutcome, Refused, Submitter
 from kvstore.cluster.commands.pipeline import Pipeline
 from kvstore.cluster.commands.sessions import Use, record_read
-from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency import Level, strong_quorum
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.operations import GetAction, SetAction
 from kvstore.cluster.model.requests import NodeOverloaded, ReadOk, ReadRequest, WriteOk
@@ -95,7 +95,7 @@ class Batch(Command):
     sent_bytes: int = 0
 
     def make_strong(self, majority: int) -> None:
-        self.reads_needed, self.max_staleness_s = max(self.reads_needed, majority), None
+        self.reads_needed, self.max_staleness_s = strong_quorum(self.reads_needed, majority), None
         super().make_strong(majority)
 
 

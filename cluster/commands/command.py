@@ -8,7 +8,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency import Level, strong_quorum
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.operations import Action, OperationFailed, Operations
 from kvstore.cluster.model.requests import Condition
@@ -150,7 +150,7 @@ class Command(Struct):
         return self.kind is Kind.OPERATION and self.level is not Level.STRONG
 
     def make_strong(self, majority: int) -> None:
-        self.level, self.needed = Level.STRONG, max(self.needed, majority)
+        self.level, self.needed = Level.STRONG, strong_quorum(self.needed, majority)
         self.submitter.on_strong()
 
     def change_operation(self, **fields: Any) -> None:

@@ -13,6 +13,7 @@ from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.membership.unhealthy_members import describe_unhealthy
 from kvstore.cluster.membership.upgrade_gate import UpgradeGate
+from kvstore.cluster.model.consistency import LocalQuorum, Site
 from kvstore.cluster.model.usage import describe_absent_members
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, PeerRequest, PeerResult
 from kvstore.cluster.replica.hash_trees import HashTrees
@@ -57,6 +58,14 @@ class NodeServices:
     def no_replica_reason(self, partition: int) -> str | None:
         """Return a rejection message if this node has no replica of the partition, and None if it has one."""
         return None if self.holds_partition(partition) else f"this node holds no replica of partition {partition}"
+
+    def site(self, topology: Topology) -> Site:
+        return topology.site_of(topology.name_of(self.node_id))
+
+    def local_read_quorum(self, topology: Topology) -> tuple[Topology, LocalQuorum]:
+        """Return the part of the topology at this node's site, and the number of its replicas that a read needs."""
+        site = self.site(topology)
+        return topology.at_site(site.name), site.quorum(is_write=False)
 
     def other_replicas(self, partition: int) -> tuple[int, ...]:
         """Return the node ids of the partition's replicas, without this node."""

@@ -15,12 +15,13 @@ from typing import Protocol
 from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
 
-from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.model.consistency import Site, majority
 from kvstore.cluster.model.placement import replica_set
 from kvstore.cluster.model.shared_order import shared_orders
 from kvstore.cluster.model.sites import has_sites, site_of, smaller_sites
-from kvstore.cluster.protocol.quorum import JointVotes, VoteCounter
+from kvstore.cluster.protocol.quorum import JointVotes, SiteVotes, VoteCounter
 from kvstore.storage.ballot import NODE_IDS_MAX
 from kvstore.storage.keyspace import partition_of, slices_of
 
@@ -225,6 +226,39 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
             return {}
         counts = Counter(site_of(self.by_node_id[node_id].zone) for node_id in self.owners[0])
         return {site: counts[site] for site in sorted({site_of(member.zone) for member in self.members} - {""})}
+
+    def site_of(self, name: str) -> Site:
+        """Return the site of the member with this name. A node that is no member has no replicas at its site."""
+        if not self.sites:
+            return Site("", self.n, self.n)
+        site = site_of(self.by_name[name].zone) if name in self.by_name else ""
+        return Site(site, self.at_site(site).n, self.n)
+
+    def at_site(self, site: str) -> Topology:
+        """Return the part of the topology that a local quorum sees: one site's members, and their replicas."""
+        if not self.sites:
+            return self
+        if (found := self._site_topologies.get(site)) is None:
+            found = self._site_topologies[site] = self._restricted_to(site)
+        return found
+
+    @cached_property
+    def _site_topologies(self) -> dict[str, Topology]:
+        return {}
+
+    def _restricted_to(self, site: str) -> Topology:
+        here = {member.node_id: member for member in self.members if site_of(member.zone) == site}
+
+        def restricted(placement: Placement) -> Placement:
+            return tuple(tuple(filter(here.__contains__, node_ids)) for node_ids in placement)
+
+        change = self.change and replace(self.change, placement=restricted(self.change.placement))
+        return replace(self, members=tuple(here.values()), placement=restricted(self.owners), last_change=change)
+
+    def local_write_votes(self, key: bytes, site: Site) -> VoteCounter:
+        """Return the function that counts the votes of the key's replicas for a write with `w=local`."""
+        here = self.at_site(site.name)
+        return SiteVotes(frozenset(here.by_node_id), here.votes_of(key), site.needs_second_copy)
 
     @cached_property
     def _at_smaller_sites(self) -> set[int]:

@@ -5,6 +5,7 @@ explains what each level guarantees. N is the replication factor, or the number 
 """
 
 from enum import StrEnum
+from typing import NamedTuple, Self
 
 
 class Level(StrEnum):
@@ -17,6 +18,8 @@ class Level(StrEnum):
 
 BOUNDED = "bounded"
 """What receipts show as the level of a read with a bound on staleness. A request chooses it only by giving a bound."""
+LOCAL = "local"
+"""The `r` or `w` that means a majority of a key's replicas at the site of the node that takes the request."""
 
 
 class QuorumTooSmall(ValueError):
@@ -65,3 +68,40 @@ def quorum_size(level: Level, n: int, requested: int | str | None) -> int:
 def adjusted_quorum_size(level: Level, n: int, needed: int) -> int:
     """Adjust a result of quorum_size() to a replica count `n` that may have changed since the result was computed."""
     return min(n, max(needed, majority(n) if level is Level.STRONG else 1))
+
+
+class Site(NamedTuple):
+    """The replicas that one node's site has of every key. A cluster without sites is one site without a name."""
+
+    name: str
+    replicas: int
+    n: int
+
+    @property
+    def needs_second_copy(self) -> bool:
+        """True if a majority here is a single disk, so that a local write must also reach a replica elsewhere."""
+        return self.replicas == 1 < self.n
+
+    @property
+    def spanning_quorum(self) -> int:
+        """The number of replicas, at any sites, that certainly includes a majority of this site."""
+        return self.n - self.replicas + majority(self.replicas)
+
+    def quorum(self, *, is_write: bool) -> LocalQuorum:
+        return LocalQuorum(majority(self.replicas) + (is_write and self.needs_second_copy), self)
+
+
+class LocalQuorum(int):
+    """A number of replicas of which only those at one site count. It stands wherever a request has an `r` or a `w`."""
+
+    site: Site
+
+    def __new__(cls, count: int, site: Site) -> Self:
+        quorum = super().__new__(cls, count)
+        quorum.site = site
+        return quorum
+
+
+def strong_quorum(needed: int, majority: int) -> int:
+    """Return the quorum of a weak request that the node must run at the strong level, with all its guarantees."""
+    return max(needed.site.spanning_quorum if isinstance(needed, LocalQuorum) else needed, majority)

@@ -1,9 +1,10 @@
 """Finds the consistency settings that apply to keys, and says how many replicas they demand."""
 
+from collections.abc import Collection
 from os.path import commonprefix
 from typing import NamedTuple
 
-from kvstore.cluster.model.consistency import Level, majority
+from kvstore.cluster.model.consistency import LOCAL, Level, LocalQuorum, Site, majority
 from kvstore.cluster.model.policies import NO_POLICY, Policy, PolicyTable
 from kvstore.cluster.model.policy_settings import SettingValue
 from kvstore.storage.ranges import END_OF_KEYS, KeyRange
@@ -56,7 +57,7 @@ class ConsistencyPolicies:
         return Demand(prefix.decode(), setting, getattr(self._table.by_prefix[prefix], setting))
 
     def demands(self) -> list[Demand]:
-        """Return the settings of all policies that can demand more than a majority."""
+        """Return the settings of all policies that can demand more than a majority, or a majority at one site."""
         return [
             Demand(prefix.decode(), setting, value)
             for prefix in self.prefixes
@@ -66,10 +67,21 @@ class ConsistencyPolicies:
 
 
 def replica_count(value: SettingValue, n: int) -> int:
-    """Convert the value of a consistency setting to a number of replicas. It may come from a cluster with more."""
+    """Convert the value of a consistency setting to a number of replicas. It may come from a cluster with more.
+
+    A local quorum counts as one replica, because it overlaps no quorum that is certain to include fewer than all sites.
+    """
     if isinstance(value, str):
         return {"all": n, "quorum": majority(n), "strong": majority(n)}.get(value, 1)
     return min(value or 1, n)
+
+
+def quorum_for_all(values: Collection[SettingValue], site: Site) -> int | str:
+    """Return an `r` or `w` that gives the guarantees of all the settings: a number of replicas, or LOCAL."""
+    count = max((replica_count(value, site.n) for value in values), default=1)
+    if LOCAL not in values:
+        return count
+    return LOCAL if {*values} <= {LOCAL, "one", 0, 1} else max(count, site.spanning_quorum)
 
 
 def replicas_required(policy: Policy, n: int) -> int:
@@ -79,6 +91,8 @@ def replicas_required(policy: Policy, n: int) -> int:
 
 def allows_write(policy: Policy, level: Level, needed: int, n: int) -> bool:
     """Return True if a write at this level that waits for `needed` of `n` replicas meets the policy's `writes_need`."""
+    if policy.writes_need and isinstance(needed, LocalQuorum):
+        return False
     return level is Level.STRONG if policy.writes_need == "strong" else needed >= replicas_required(policy, n)
 
 

@@ -10,7 +10,7 @@ from zlib import crc32
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency import LOCAL, Level
 from kvstore.cluster.model.consistency_policies import replica_count
 from kvstore.cluster.model.policies import ENDED_PERIODS_MAX, NO_POLICY, Policy, PolicyChange, PolicyTable
 from kvstore.cluster.model.policy_settings import KEEP_VERSIONS_MAX, QUOTA_SETTINGS, SETTINGS, SettingValue
@@ -94,7 +94,8 @@ def _weakened_by_inheritance(old: Policy, new: Policy) -> Iterator[str]:
         yield "consistency"
     for name in ("r", "w", "writes_need"):
         before, after = getattr(old, name), getattr(new, name)
-        if after and any(replica_count(after, n) < replica_count(before, n) for n in _USUAL_N):
+        ends_local = before == LOCAL and after not in (LOCAL, "all")
+        if after and (ends_local or any(replica_count(after, n) < replica_count(before, n) for n in _USUAL_N)):
             yield name
 
 

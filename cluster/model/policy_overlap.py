@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from kvstore.cluster.model.consistency import LOCAL
 from kvstore.cluster.model.consistency_policies import replica_count, replicas_required
 from kvstore.cluster.model.policies import Policy, PolicyTable
 
@@ -67,6 +68,8 @@ def _with_own_quorums(table: PolicyTable) -> dict[bytes, Policy]:
 
 
 def _overlaps(policy: Policy, n: int) -> bool:
+    if policy.r == policy.w == LOCAL:
+        return True
     return replica_count(policy.r, n) + max(replica_count(policy.w, n), replicas_required(policy, n)) > n
 
 

@@ -8,7 +8,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency import LOCAL, Level
 
 KEEP_VERSIONS_MAX = 1_000
 KEEP_FOR_S_MAX = 315_360_000
@@ -77,9 +77,9 @@ CONSISTENCY_SETTINGS = (
             label=f"Default {kind} quorum",
             unit="replicas",
             maximum=REPLICA_COUNT_MAX,
-            choices=("one", "quorum", "all"),
+            choices=("one", LOCAL, "quorum", "all"),
             inherited_with=name,
-            description=f"The number of replicas for {kind}s that name no {name}: a number, one, quorum or all.",
+            description=f"The number of replicas for {kind}s that name no {name}: a number, one, local, quorum or all.",
         )
         for name, kind in (("r", "read"), ("w", "write"))
     ),

@@ -155,7 +155,7 @@ class WriteOk(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     write.
     """
     deferred: bool = False
-    """True if the one replica in `replicas` keeps the write beside its record of the key, until the write is merged."""
+    """True if the `replicas` keep the write beside their records of the key, until the write is merged."""
     unreplicated: bool = False
     """True if an eventual write has reached no replica, so that even a read of all replicas can miss it."""
 

@@ -8,6 +8,22 @@ numbers, because they follow from its placement.
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 
+from msgspec import Struct
+
+
+class SiteStatus(Struct, frozen=True):
+    """One site as operators see it. The field names appear in JSON responses."""
+
+    name: str
+    replicas: int
+    """The number of replicas that the site has of every key."""
+    members: int
+    available: int
+    """The number of members that are up and healthy."""
+    has_local_quorum: bool
+    can_be_lost: bool
+    """True if all keys would keep a majority of their replicas without the site."""
+
 
 def site_of(zone: str) -> str:
     """Return the zone's site, or "" if it names none."""
@@ -42,3 +58,14 @@ def smaller_sites(counts: Mapping[str, int]) -> set[str]:
 
 def describe_counts(counts: Mapping[str, int]) -> str:
     return ",".join(f"{site}={count}" for site, count in sorted(counts.items()))
+
+
+def describe_tolerance(sites: Collection[SiteStatus]) -> str:
+    """Say which one site at a time can be lost without failing strong requests."""
+    spare = [site.name for site in sites if site.can_be_lost and site.available]
+    needed = [site.name for site in sites if not site.can_be_lost and site.available]
+    if not needed:
+        return "Strong requests survive the loss of any one site."
+    if not spare:
+        return "Strong requests do not survive the loss of any site that is still available."
+    return f"Strong requests survive the loss of {' or '.join(spare)}, but not of {' or '.join(needed)}."

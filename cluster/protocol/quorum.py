@@ -6,7 +6,7 @@ proposals can get a majority, because any two majorities of a replica set overla
 
 During rebalancing a partition has two replica sets, and a request needs a quorum in both (joint consensus; Ongaro and
 Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014, section 6). So code that counts replicas takes a
-VoteCounter, which is either `len` or a JointVotes.
+VoteCounter, which is `len` unless a membership change or a local quorum needs another rule.
 """
 
 from collections.abc import Callable, Collection
@@ -39,6 +39,22 @@ class JointVotes:
         if count < majority(size):
             return min(count, majority(self.n) - 1)
         return max(self.n - (size - count), majority(self.n))
+
+
+@dataclass(frozen=True, slots=True)
+class SiteVotes:
+    """Counts the votes for a local write, which is sent to the replicas of all sites."""
+
+    node_ids: frozenset[int]
+    """The nodes at the site."""
+    votes: VoteCounter
+    """Counts the votes of the site's replicas."""
+    needs_second_copy: bool = False
+    """True if the site's only replica has one vote, and all other replicas together have a second one."""
+
+    def __call__(self, node_ids: Collection[int]) -> int:
+        votes = self.votes(self.node_ids.intersection(node_ids))
+        return votes + (self.needs_second_copy and not self.node_ids.issuperset(node_ids))
 
 
 class VoteResult(Enum):

@@ -10,6 +10,8 @@ from typing import Literal
 
 import msgspec
 
+from kvstore.cluster.model.sites import SiteStatus
+
 
 class ChangeError(Exception):
     """A membership command failed. The message says what happened, what it means for the cluster, and what to do."""
@@ -75,6 +77,10 @@ class ChangePlan(msgspec.Struct, frozen=True):
     """The total size of the keys and values that the membership change copies between nodes."""
     may_fail: int = 0
     """How many more nodes, no matter which, can fail during the membership change without failing strong requests."""
+    sites: tuple[SiteStatus, ...] = ()
+    """The sites as they will be after the membership change, if the cluster will have sites."""
+    site_tolerance: str | None = None
+    """A sentence that says which of those sites can be lost."""
     warnings: tuple[str, ...] = ()
     refusals: tuple[str, ...] = ()
     """The reasons why the membership change cannot be committed now. The tuple is empty if it can be committed."""

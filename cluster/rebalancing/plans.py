@@ -13,7 +13,7 @@ from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model import policy_overlap
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.policies import PolicyTable
-from kvstore.cluster.model.sites import describe_counts, has_sites, site_of
+from kvstore.cluster.model.sites import SiteStatus, describe_counts, describe_tolerance, has_sites, site_of
 from kvstore.cluster.protocol.messages.rebalancing import MeasurePartitionReply
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, DataLoss, MemberShare, Transfer
 
@@ -43,6 +43,7 @@ def build_plan(
     transfers = tuple(_transfers(first, change, sizes))
     copied = [transfer for transfer in transfers if transfer.target is not None]
     spare = min(_spare_replicas(node_ids, down) for node_ids in (*first.owners, *change.placement))
+    sites = tuple(_sites_after(change, down))
     return ChangePlan(
         short_id(before.epoch, change.steps, change.given_up),
         before.epoch,
@@ -55,6 +56,8 @@ def build_plan(
         keys=sum(transfer.keys for transfer in copied),
         bytes=sum(transfer.bytes for transfer in copied),
         may_fail=max(spare, 0),
+        sites=sites,
+        site_tolerance=describe_tolerance(sites) if sites else None,
         warnings=(*_member_warnings(before, first, change, down), *_replication_warnings(before, change)),
         refusals=(*_refusals(first, change, down), *_site_refusals(before, change)),
     )
@@ -77,6 +80,18 @@ def with_policy_effects(plan: ChangePlan, table: PolicyTable) -> ChangePlan:
 def _spare_replicas(node_ids: Collection[int], down: Collection[int]) -> int:
     """Return how many more of these nodes are up than a majority needs. The result is negative without a majority."""
     return sum(node_id not in down for node_id in node_ids) - majority(len(node_ids))
+
+
+def _sites_after(change: MembershipChange, down: Collection[int]) -> Iterator[SiteStatus]:
+    if not has_sites([member.zone for member in change.members]):
+        return
+    for site in sorted({site_of(member.zone) for member in change.members}):
+        here = {member.node_id for member in change.members if site_of(member.zone) == site}
+        replica_sets = {*change.placement}
+        has_quorum = all(_spare_replicas(here.intersection(node_ids), down) >= 0 for node_ids in replica_sets)
+        can_be_lost = all(_spare_replicas(node_ids, here.union(down)) >= 0 for node_ids in replica_sets)
+        replicas = len(here.intersection(change.placement[0]))
+        yield SiteStatus(site, replicas, len(here), len(here.difference(down)), has_quorum, can_be_lost)
 
 
 def _shares(first: Topology, change: MembershipChange, down: Collection[int]) -> Iterator[MemberShare]:

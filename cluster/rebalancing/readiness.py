@@ -57,10 +57,18 @@ def blockers(topology: Topology, reports: Reports, down: Collection[int] = ()) -
             node_id for node_id in reports.keys() & change.member_ids if not reports[node_id].is_voting
         ):
             yield f"{name}: it has not finished its own recovery"
+    yield from _member_blockers(topology, change, reports, down)
+
+
+def _member_blockers(
+    topology: Topology, change: MembershipChange, reports: Reports, down: Collection[int]
+) -> Iterator[str]:
+    """Describe the members that cannot receive partitions yet, or that have yet to hand on their weak writes."""
     receiving = gaining_members(topology, change).union(change.joining)
     losing = topology.losing if change.phase is ChangePhase.STREAMING else ()
     giving = topology.leaving.union(losing).difference(change.given_up)
-    for node_id in sorted(receiving | giving):
+    holding = {node_id for node_id, report in reports.items() if report.pending_writes}.difference(change.given_up)
+    for node_id in sorted(receiving | giving | holding):
         name = topology.name_of(node_id)
         report = reports.get(node_id)
         if report is None and node_id not in down:
@@ -73,9 +81,10 @@ def blockers(topology: Topology, reports: Reports, down: Collection[int] = ()) -
             )
         elif node_id in receiving and (reason := _not_ready_reason(topology, report, reports)) is not None:
             yield f"{name}: {reason}"
-        elif node_id in giving and report.pending_writes and change.phase is ChangePhase.STREAMING:
-            goal = "leave" if node_id in topology.leaving else "give up its partitions"
-            yield f"{name}: it must deliver {report.pending_writes} pending weak writes before it can {goal}"
+        elif node_id in holding and change.phase is ChangePhase.STREAMING:
+            goal = "it can leave" if node_id in topology.leaving else "it can give up its partitions"
+            goal = goal if node_id in giving else "its site can switch to the new replicas"
+            yield f"{name}: it must deliver {report.pending_writes} pending weak writes before {goal}"
 
 
 def _not_ready_reason(topology: Topology, report: ProgressReply, reports: Reports) -> str | None:

@@ -165,17 +165,25 @@ class Rebalancer:
         """Return the number of writes that this node must deliver before it can leave or give up a partition."""
         if self._services.node_id in topology.leaving:
             return self._count_writes_before_leaving(topology, request) + self._count_waiting_changes()
-        if not request.is_streamed or self._services.node_id not in topology.losing:
+        if not request.is_streamed or not (topology.sites or self._services.node_id in topology.losing):
             return 0
-        # After the switch, no read asks this node for the deferred and displaced writes of those partitions.
         stored = self._displaced_writes.keys_and_versions()
         if self._displaced_when_streamed is None:
-            self._displaced_when_streamed = {write for write in stored if self._gives_up(topology, write[0])}
+            self._displaced_when_streamed = {write for write in stored if self._hands_on(topology, write[0])}
         return len(self._displaced_when_streamed & stored)
 
-    def _gives_up(self, topology: Topology, key: bytes) -> bool:
-        sets = topology.replica_sets[self._services.trees.partition_of(key)]
-        return self._services.node_id in sets[0] and self._services.node_id not in sets[-1]
+    def _hands_on(self, topology: Topology, key: bytes) -> bool:
+        """Return True if reads could miss this node's deferred or displaced write of the key after the switch.
+
+        No read asks a node that has given up the partition. A local read need not ask one that stays either, and the
+        write's other holder at the site may be the node that is being replaced.
+        """
+        services = self._services
+        here = topology.at_site(services.site(topology).name)
+        sets = here.replica_sets[services.trees.partition_of(key)]
+        if len(sets) == 1 or services.node_id not in sets[0]:
+            return False
+        return services.node_id not in sets[1] or (bool(topology.sites) and not services.health.flags)
 
     def _count_writes_before_leaving(self, topology: Topology, request: ProgressRequest) -> int:
         """Return the number of writes that this node must deliver to other nodes before it can leave the cluster.

@@ -12,7 +12,8 @@ new replica goes through each partition block by block (blocks.py compares the r
 
 The promise must be copied too. Otherwise the new replicas could choose a lower ballot, which an unfinished accept that
 never saw it could later overrule. Every replica that gives up the partition must be listed, unless it was removed while
-down, because a weak write may exist on one replica only.
+down, because a weak write may exist on one replica only. With sites, the weak writes of all old replicas are
+re-proposed, because a local read may ask none of the replicas that had one.
 """
 
 import asyncio
@@ -46,6 +47,7 @@ from kvstore.cluster.protocol.messages.replication import (
     UnderEpoch,
     Unhealthy,
 )
+from kvstore.cluster.protocol.overlap import newest_lacking
 from kvstore.cluster.protocol.writes.extra_replication import has_copy
 from kvstore.cluster.rebalancing.blocks import plan_copies, rows_up_to
 from kvstore.cluster.rebalancing.partition_source import size_of
@@ -163,9 +165,9 @@ class PartitionStream:
         to_copy, to_resolve = plan_copies(sources, targets, preferred)
         for (source, lacking), agreed in to_copy.items():
             to_resolve += await self._copy(partition, source, lacking, agreed)
-        losing = [node_id for node_id in sources if node_id not in new]
+        holders = [node_id for node_id in sources if node_id not in new or self._topology.sites]
         gaining = [node_id for node_id in targets if node_id not in old]
-        await for_each_concurrently(to_resolve, partial(self._resolve, losing, gaining), CONCURRENT_ROUNDS)
+        await for_each_concurrently(to_resolve, partial(self._resolve, holders, gaining), CONCURRENT_ROUNDS)
         if end is not None:
             self.checkpoint.reached[partition] = end
             return
@@ -238,15 +240,15 @@ class PartitionStream:
             raise self._blocked_by([source], "its partition data arrived with a wrong checksum; retrying")
         return states
 
-    async def _resolve(self, losing: list[int], gaining: list[int], key: bytes) -> None:
+    async def _resolve(self, holders: list[int], gaining: list[int], key: bytes) -> None:
         """Make the replicas agree on a key through a consensus round.
 
-        `losing` lists the replicas that give up the partition. Any weak write that they hold is proposed again first,
-        so that it is not lost.
+        The newest weak write among the records of the replicas `holders` is proposed again first, so that it is not
+        lost.
         """
-        for reply in (await self._require_replies(losing, ReadRecord(key, value=True), RecordReply)).values():
-            if reply.record is not None and reply.record.weak:
-                await self._propose(key, Merge(reply.record))
+        held = await self._require_replies(holders, ReadRecord(key, value=True), RecordReply)
+        if (write := newest_lacking(None, held.values())) is not None:
+            await self._propose(key, Merge(write))
         outcome = await self._propose(key, FORCED_READ_BACK)
         if isinstance(outcome, ReadBackResult) and (record := outcome.record) is not None:
             missed = [node_id for node_id in gaining if self._topology.name_of(node_id) not in outcome.replicas]

@@ -12,7 +12,7 @@ Consistency = Literal["strong", "weak", "eventual"]
 A "strong" request is linearizable, and needs a majority of the key's replicas. A "weak" or an "eventual" request needs
 only one replica by default, so it is faster and survives more failures, but a read may return stale data.
 """
-Count = int | Literal["one", "quorum", "all"]
+Count = int | Literal["one", "local", "quorum", "all"]
 """How many replicas must respond to a read (`r`), or must have a write on disk (`w`)."""
 Duration = float | timedelta | str
 """A TTL, a timeout or a waiting time: a number of seconds, a `timedelta`, or text such as "30", "250ms" or "5m".

@@ -35,9 +35,11 @@ class Receipt(msgspec.Struct, frozen=True):
     estimate: bool = False
     """True if the result includes a weak increment or append that was still waiting, so its version is provisional."""
     deferred: bool = False
-    """True if one replica has stored a write with `w=1`, and has yet to pass it through a quorum."""
+    """True if fewer replicas than a majority have stored the write, and have yet to pass it through a quorum."""
     unreplicated: bool = False
     """True if an eventual write reached no replica, so that every read can miss it until it has been delivered."""
+    site: str | None = None
+    """For a request with `r="local"` or `w="local"` in a cluster with sites, the site whose replicas counted."""
 
 
 class Value(msgspec.Struct, frozen=True):

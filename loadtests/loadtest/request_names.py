@@ -49,7 +49,7 @@ REQUESTS_BY_USER: Mapping[str, Iterable[str]] = {
 _WORKLOAD_REQUEST = re.compile(
     rf"(GET /v1/kv|GET /v1/kv\?prefix|PUT /v1/kv) \[({'|'.join(LEVELS)})\]|GET /v1/kv \[max-staleness=\d+m?s\]"
 )
-_QUORUM = re.compile(r" [rw]=(\d+|one|quorum|all)(?=\])")
+_QUORUM = re.compile(r" [rw]=(\d+|one|local|quorum|all)(?=\])")
 
 
 def request_name(route: str, options: CallOptions) -> str:

@@ -121,6 +121,7 @@ def features(options: SimulationOptions) -> list[str]:
         "bursts of writes to one key": options.bursts,
         "mirrors": options.mirror_clients,
         "random levels, r and w": options.quorum_clients,
+        "sites": options.named_sites,
         "command clients": options.command_clients,
         "batches": options.batches,
         "listings": options.listings,

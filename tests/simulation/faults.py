@@ -39,6 +39,7 @@ from kvstore.cluster.coordination.weak_writing.displaced_writes import Displaced
 from kvstore.cluster.coordination.weak_writing.handover import Handover
 from kvstore.cluster.coordination.weak_writing.hints import HintedHandoff
 from kvstore.cluster.coordination.weak_writing.minority_writes import MinorityWrites
+from kvstore.cluster.coordination.weak_writing.weak_write_run import WeakWriteContext, WeakWriteRun
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.history.enforcement import PolicyEnforcer
@@ -49,6 +50,7 @@ from kvstore.cluster.membership.directory_state import DirectoryState
 from kvstore.cluster.membership.health import PeerHealth
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.changes import Merge, PutChange
+from kvstore.cluster.model.consistency import Site
 from kvstore.cluster.model.coverage import Coverage
 from kvstore.cluster.model.history import History, PreparedChange
 from kvstore.cluster.model.intents import ResolveIntent
@@ -67,6 +69,8 @@ from kvstore.cluster.protocol.quorum import JointVotes
 from kvstore.cluster.protocol.reader import StrongRead
 from kvstore.cluster.protocol.writes import retries, witness
 from kvstore.cluster.protocol.writes.proposer import Proposer
+from kvstore.cluster.rebalancing.rebalancer import Rebalancer
+from kvstore.cluster.rebalancing.stream import PartitionStream
 from kvstore.cluster.rebalancing.topology_register import TopologyRegister
 from kvstore.cluster.recovery.startup_check import StartupCheck
 from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
@@ -99,6 +103,7 @@ from tests.simulation import (
     group_patches,
     group_scenarios,
     large_sites,
+    local_quorums,
     mirror_patches,
     mirror_scenarios,
     mutant_patches,
@@ -1362,6 +1367,57 @@ MUTANTS = (
         "A read of all replicas misses a write that only its coordinator has.",
         lambda: [patch.object(Handover, "counts_own_copy", lambda *_: True)],
         replace(_QUORUMS, nodes=5),
+    ),
+    Mutant(
+        "quorum-local-write-counts-other-sites",
+        "Only the replicas at the coordinator's site count for a local write.",
+        "A local read misses a write that one replica here and one elsewhere have accepted.",
+        lambda: [patch.object(Topology, "local_write_votes", lambda *_: len)],
+        local_quorums.OPTIONS,
+        local_quorums.outrun_the_site,
+    ),
+    Mutant(
+        "quorum-merge-acknowledges-local-write",
+        "A finished merge is no local acknowledgement.",
+        "A local read misses a write that the other sites have committed.",
+        lambda: [patch.object(WeakWriteRun, "_on_merged", WeakWriteRun._report)],
+        local_quorums.OPTIONS,
+        local_quorums.merge_before_the_handover,
+    ),
+    Mutant(
+        "quorum-local-write-waits-for-merge",
+        "A local write is deferred if a replica refuses it.",
+        "A local put waits for another site, and fails in a partition.",
+        lambda: [patch.object(WeakWriteContext, "may_defer", lambda *_: False)],
+        local_quorums.OPTIONS,
+        local_quorums.stay_at_the_site,
+    ),
+    Mutant(
+        "quorum-full-holder-forgets",
+        "With sites, a holder keeps its copy until its own record has it, even on a full disk.",
+        "A local read misses a write that the other sites have committed.",
+        lambda: [patch.object(DisplacedWrites, "_must_show", mutant_patches.only_writable_replica)],
+        local_quorums.OPTIONS,
+        local_quorums.fill_the_disk_of_a_holder,
+    ),
+    Mutant(
+        "quorum-replacement-ignores-staying-holder",
+        "With sites, the new replica gets the weak writes of the replicas that stay.",
+        "A local read misses a write after one of its two holders was replaced.",
+        lambda: [
+            patch.object(PartitionStream, "_resolve", mutant_patches.resolve_without_holders),
+            patch.object(Rebalancer, "_hands_on", lambda *_: False),
+        ],
+        local_quorums.WITH_SPARE,
+        local_quorums.replace_a_dead_holder,
+    ),
+    Mutant(
+        "quorum-local-write-on-one-disk",
+        "A local write at a site with one replica needs a second copy.",
+        "The loss of one disk loses an acknowledged write.",
+        lambda: [patch.object(Site, "needs_second_copy", False)],
+        local_quorums.OPTIONS,
+        local_quorums.lose_the_only_disk_of_a_site,
     ),
     Mutant(
         "quorum-merged-write-forgotten",

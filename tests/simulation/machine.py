@@ -306,6 +306,8 @@ class Machine:
         flags = {"name": self.name, "cluster_name": CLUSTER_NAME, "data": self.name, "peer": peers[self.host]}
         flags |= {"http": f"{ADDRESS}:{FIRST_PORT - 1}", "partitions": str(self.first_topology.partitions)}
         flags["replicas"] = str(self.options.replicas)
+        if self.options.named_sites:
+            flags["zone"] = self.options.zone_of(self.host)
         return load_config(flags | ({"join": ",".join(peers)} if self.joins else {"members": members}), {})
 
     def new_directory(self) -> MemoryDirectory:

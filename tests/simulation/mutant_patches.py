@@ -38,6 +38,7 @@ from kvstore.cluster.protocol.quorum import JointVotes
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Replies
 from kvstore.cluster.protocol.writes.proposer import Proposer
+from kvstore.cluster.rebalancing.stream import PartitionStream
 from kvstore.cluster.rebalancing.topology_register import RegisterValue, TopologyRegister
 from kvstore.cluster.recovery.startup_check import StartupCheck
 from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
@@ -399,3 +400,14 @@ def read_without_outcome_lookup(self: KeyReader, request: ReadRequest, on_outcom
 class ForgottenResults(Results):
     def add(self, index, outcome):
         pass
+
+
+def only_writable_replica(self: DisplacedWrites, key: bytes) -> list[int]:
+    return [self._services.node_id] if self._is_writable_replica(key) else []
+
+
+_resolve = PartitionStream._resolve
+
+
+async def resolve_without_holders(self: PartitionStream, holders: list[int], gaining: list[int], key: bytes) -> None:
+    await _resolve(self, [], gaining, key)

@@ -112,6 +112,8 @@ class Operator(SimulatedClient):
             SetReplicas(random.choice((1, 2, 3, 3, 3, 4, 5))): 1.5,
             Balance(): 0.2,
         }
+        if self.options.named_sites:  # Another site or number of replicas would end the guarantee of local quorums.
+            weights = {Leave(member): 1.0, Balance(): 0.2}
         if others:
             weights |= {Join(random.choice(others)): 2.0 * len(others), Replace(member, random.choice(others)): 3.0}
         return random.choices(list(weights), list(weights.values()))[0]

@@ -22,6 +22,8 @@ class SimulationOptions:
     replicas: int = 3
     sites: int = 0
     """The number of zones, to which the nodes belong in turn. Links within a zone have a delay of LOCAL_DELAY_S."""
+    named_sites: str = ""
+    """A letter for each host, which names its site. The cluster then has sites, and quorum clients use `local` too."""
     partitions: int = 4
     clients: int = 5
     keys: int = 4
@@ -198,6 +200,15 @@ class SimulationOptions:
     def has_exact_clocks(self) -> bool:
         return not (self.skew_s or self.drift or self.jumps_rate)
 
+    def zone_of(self, host: int) -> str:
+        if self.named_sites:
+            return f"{self.named_sites[host]}/{host}"
+        return f"site{host % self.sites}" if self.sites else ""
+
+    def are_at_one_site(self, one: int, other: int) -> bool:
+        sites = {self.zone_of(host).partition("/")[0] for host in (one, other)}
+        return len(sites) == 1 and sites != {""}
+
     def describe(self) -> str:
         """Return the options that differ from the defaults, as text."""
         default = SimulationOptions()
@@ -262,6 +273,15 @@ def draw_quorum_options(seed: int) -> SimulationOptions:
     return options if options.quorum_clients else with_quorum_clients(options)
 
 
+def draw_site_options(seed: int) -> SimulationOptions:
+    """Return a seed's faults in a cluster with sites, with quorum clients as most of the load."""
+    random, options = Random(f"sites of {seed}"), _in_half_the_time(_draw_single_key_options(seed))
+    sites, replicas = random.choice((("aaabbbc", 7), ("aaabbbc", 7), ("aaabb", 5), ("aaaabbc", 6), ("aab", 3)))
+    spares = "".join(random.choices(sites, k=options.spares))
+    options = replace(options, nodes=len(sites), replicas=replicas, named_sites=sites + spares)
+    return with_quorum_clients(replace(options, clients=2, lock_clients=0, vote_clients=0, transaction_clients=0))
+
+
 def draw_group_options(seed: int) -> SimulationOptions:
     """Return a seed's faults, with group clients as most of the load, and coordinators that crash."""
     random = Random(f"groups of {seed}")
@@ -292,6 +312,7 @@ def draw_command_options(seed: int) -> SimulationOptions:
 MODES = {
     "mirrors": (draw_mirror_options, "add clients that keep a mirror"),
     "quorums": (draw_quorum_options, "add clients with random levels, r and w"),
+    "sites": (draw_site_options, "run local quorums in a cluster with sites"),
     "groups": (draw_group_options, "run groups of transactions beside crashes"),
     "bounded": (draw_bounded_options, "run reads with a bound on staleness"),
     "commands": (draw_command_options, "run replays, sessions, batches, prefix deletes and writes_need"),

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from kvstore.cluster.model.consistency import Level, majority
+from kvstore.cluster.model.consistency import Level, LocalQuorum, majority
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.operations import AtomicOperation, SetAction, TouchAction
 from kvstore.cluster.model.requests import (
@@ -31,7 +31,7 @@ from kvstore.storage.live_row import LiveRow
 from kvstore.tools.verify.checkers import quorums
 from kvstore.tools.verify.describe import describe_operation
 from kvstore.tools.verify.history import History, Operation, OperationKind, Outcome
-from tests.simulation.clients import SimulatedClient, text_of, write_batch
+from tests.simulation.clients import SimulatedClient, text_of, write_batch, write_singly
 from tests.simulation.history import ClientOperation, Violation
 from tests.simulation.machine import ConnectionBroken
 from tests.simulation.transaction_clients import NOT_APPLIED
@@ -53,6 +53,15 @@ QuorumCall = tuple[ClientOperation, OperationKind, dict[str, Any]]
 class QuorumClient(SimulatedClient):
     """A client that changes a key, and reads it at once through random nodes."""
 
+    _site = ""
+    """The site to which the current step sends its requests, if the weak ones have local quorums."""
+
+    def node(self) -> int:
+        here = [
+            each.host for each in self.world.members if self.options.zone_of(each.host).startswith(f"{self._site}/")
+        ]
+        return self.random.choice(here) if here else super().node()
+
     async def run(self) -> None:
         random = self.random
         while self.loop.time() < self.world.load_ends_s:
@@ -61,6 +70,7 @@ class QuorumClient(SimulatedClient):
             only_reads = random.random() < 0.25  # A write must also outlast later restarts and membership changes.
             prefix = f"q{random.randint(0, current) if only_reads else current}/"
             keys = random.sample(_keys_under(prefix), KEYS)
+            self._site = random.choice(self.options.named_sites + " " * 3).strip() if self.options.named_sites else ""
             if not only_reads:
                 await self._change(keys)
             reads = (self._get, self._get, self._get, self._list, self._count)
@@ -76,8 +86,10 @@ class QuorumClient(SimulatedClient):
         else:
             await self._write(keys[: 2 if roll > 0.8 else 1], random.choice(list(Level)))
 
-    def _draw_quorum(self, level: Level) -> int:
+    def _draw_quorum(self, level: Level, host: int | None = None, *, is_write: bool = False) -> int:
         """Return any allowed `r` or `w`. The smallest and the largest are the most likely."""
+        if self._site and level is not Level.STRONG and (site := self.world.topology.site_of(f"n{host}")).replicas:
+            return site.quorum(is_write=is_write)
         lowest = majority(self.n) if level is Level.STRONG else 1
         return self.random.choice((lowest, self.n, self.random.randint(lowest, self.n)))
 
@@ -90,7 +102,8 @@ class QuorumClient(SimulatedClient):
         """Record a finished call. If N has changed meanwhile, assume the largest N and the smallest quorum."""
         counts = self.world.epochs.replica_counts_since(epoch)
         quorum = {"r" if kind in quorums.READS else "w": min(needed, *counts), "n": max(counts)}
-        self.world.quorum_calls.append((operation, kind, quorum | fields))
+        site = {"site": needed.site.name} if isinstance(needed, LocalQuorum) else {}
+        self.world.quorum_calls.append((operation, kind, quorum | site | fields))
 
     # -- writes ------------------------------------------------------------------------------------------------
 
@@ -109,12 +122,14 @@ class QuorumClient(SimulatedClient):
 
     async def _write(self, keys: list[str], level: Level, condition: Condition = ALWAYS) -> None:
         """Put or delete one key, or several in a batch."""
-        host, needed, timeout_s = self.node(), self._draw_quorum(level), self.options.timeout_s
+        host, timeout_s = self.node(), self.options.timeout_s
+        needed = self._draw_quorum(level, host, is_write=True)
         epoch = self._epoch_at(host)
         begun = [self._begin(key, level, needed, condition) for key in keys]
         requests = [request for _, request in begun]
         if len(keys) > 1:
-            result = await self.call(host, partial(write_batch, requests=requests), timeout_s)
+            write = write_batch if level is Level.STRONG else write_singly
+            result = await self.call(host, partial(write, requests=requests), timeout_s)
         elif level is Level.STRONG and self.random.random() < self.options.request_ids:
             begun[0][0].has_request_id = True
             result = await self.call_with_retries(
@@ -176,7 +191,7 @@ class QuorumClient(SimulatedClient):
     async def _get(self, prefix: str, key: str) -> None:
         host, level = self.node(), self.random.choice(list(Level))
         epoch = self._epoch_at(host)
-        request = ReadRequest(key.encode(), level, self._draw_quorum(level), self.options.timeout_s)
+        request = ReadRequest(key.encode(), level, self._draw_quorum(level, host), self.options.timeout_s)
         operation = self._begin_read(key, level)
         outcome = await self.call(host, lambda node: node.router.read(request), request.timeout_s)
         if not isinstance(outcome, ReadOk):
@@ -187,7 +202,7 @@ class QuorumClient(SimulatedClient):
         self._note(operation, OperationKind.QUORUM_READ, epoch, request.needed, level=level, node=f"n{host}", via="get")
 
     async def _list(self, prefix: str, key: str) -> None:
-        host, (request, via) = self.node(), self._draw_listing(prefix, KEYS + 1)
+        request, via = self._draw_listing(host := self.node(), prefix, KEYS + 1)
         epoch = self._epoch_at(host)
         operations = [self._begin_read(each, request.level) for each in _keys_under(prefix)]
         page = await self._read_page(host, request, via)
@@ -202,7 +217,7 @@ class QuorumClient(SimulatedClient):
     async def _count(self, prefix: str, key: str) -> None:
         """Count the whole group, or one key. In the count of a group, two errors can cancel each other."""
         prefix = self.random.choice((prefix, key))
-        host, (request, via) = self.node(), self._draw_listing(prefix, 0)
+        request, via = self._draw_listing(host := self.node(), prefix, 0)
         epoch = self._epoch_at(host)
         operation = self._begin_unlisted("count", prefix)
         if page := await self._read_page(host, request, via):
@@ -210,9 +225,9 @@ class QuorumClient(SimulatedClient):
             fields = {"level": request.level, "node": f"n{host}", "via": via}
             self._note(operation, OperationKind.QUORUM_COUNT, epoch, request.needed, **fields)
 
-    def _draw_listing(self, prefix: str, limit: int) -> tuple[ListRequest, str]:
+    def _draw_listing(self, host: int, prefix: str, limit: int) -> tuple[ListRequest, str]:
         level = self.random.choice(list(Level))
-        needed = self._draw_quorum(level)
+        needed = self._draw_quorum(level, host)
         request = ListRequest(prefix.encode(), None, limit, bool(limit), level, needed, self.options.timeout_s)
         return request, "snapshot" if level is Level.STRONG and self.random.random() < 0.4 else "listing"
 

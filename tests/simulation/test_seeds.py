@@ -13,6 +13,7 @@ from tests.simulation.options import (
     draw_mirror_options,
     draw_options,
     draw_quorum_options,
+    draw_site_options,
 )
 from tests.simulation.runner import SeedReport, run_seed
 from tests.support.tiers import quick_first
@@ -73,3 +74,8 @@ def test_seeds_of_the_suite_cover_every_option() -> None:
 @pytest.mark.extended
 def test_node_that_joins_again_does_not_follow_its_earlier_policies() -> None:
     run_seed(14, draw_command_options(14))
+
+
+@pytest.mark.parametrize("seed", quick_first(1, range(SEEDS // 2)))
+def test_seed_with_sites_has_no_violation(seed: int) -> None:
+    run_seed(seed, draw_site_options(seed))

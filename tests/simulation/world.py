@@ -101,7 +101,7 @@ class SimulatedWorld:
         options = self.options
         random = Random(f"world of {self.seed}")
         addresses = {f"n{host}": (ADDRESS, FIRST_PORT + host) for host in range(options.nodes)}
-        zones = {name: f"site{host % options.sites}" for host, name in enumerate(addresses) if options.sites}
+        zones = {name: options.zone_of(host) for host, name in enumerate(addresses)}
         first_topology = initial_topology(CLUSTER_NAME, addresses, zones, options.replicas, options.partitions)
         self.epochs = EpochHistory(first_topology)
         conditions = LinkConditions(
@@ -117,7 +117,7 @@ class SimulatedWorld:
             self.loop, Random(random.getrandbits(64)), self.trace, options.hosts, conditions
         )
         for (source, target), link in self.network.links.items():
-            link.is_local = bool(options.sites) and (source - target) % options.sites == 0
+            link.is_local = options.are_at_one_site(source, target)
         self.machines = [
             Machine(self.network, host, first_topology, options, Random(random.getrandbits(64)))
             for host in range(options.hosts)

@@ -1,6 +1,6 @@
 """A cluster whose peer connections go through proxies, so that tests can partition or degrade the network.
 
-The proxies come from kvstore.tools.verify.faults.links. They run on an event loop in a background thread.
+The proxies come from kvstore.tools.local.links. They run on an event loop in a background thread.
 """
 
 import asyncio
@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from kvstore.api.parsers.addresses import parse_address
-from kvstore.tools.verify.faults import links as proxies
+from kvstore.tools.local import links as proxies
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.ports import BLOCK
 

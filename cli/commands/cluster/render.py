@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from kvstore.cli.common.admin.membership_progress import describe_change, format_size
+from kvstore.cli.common.admin.sites import by_site, print_sites
 from kvstore.cli.common.terminal.output import note, print_table, show_fields, wants_json
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeProgress, DataLoss, Transfer
 
@@ -54,7 +55,7 @@ def show_plan(plan: ChangePlan, output: str | None) -> None:
         }
         for transfer in plan.transfers
     ]
-    for rows in (members, transfers):
+    for rows in (by_site(members) if plan.sites else members, transfers):
         if rows:
             print_table(rows, list(rows[0]))
             print()
@@ -64,6 +65,9 @@ def show_plan(plan: ChangePlan, output: str | None) -> None:
         )
         print(f"Replicas per key: {plan.n_before} now, {plan.n_after} after the change.")
         print(f"Nodes that can fail during the change without failing strong requests: {plan.may_fail or 'none'}.")
+    if plan.sites:
+        print("\nThe sites after the change:\n")
+        print_sites(msgspec.to_builtins(plan))
     for warning in plan.warnings:
         print(f"Warning: {warning}")
     for refusal in plan.refusals:

@@ -12,7 +12,7 @@ from kvstore.cli.common.admin.local_ports import refuse_busy_ports
 from kvstore.cli.common.terminal.output import note
 from kvstore.client.async_client import AsyncClient
 from kvstore.tools.local.cluster import PROXIED_PORT_OFFSET, Layout, LocalCluster, free_layout, plain_environment
-from kvstore.tools.verify.faults.links import LinkProxies, proxy_addresses
+from kvstore.tools.local.links import LinkProxies, proxy_addresses
 from kvstore.values import Consistency
 
 

@@ -66,8 +66,8 @@ workload_options = combine_options(
         help="The popularity of the keys: equal, skewed, or skewed to the last inserted. [default: uniform]",
     ),
     option("--consistency", type=CONSISTENCY, help="The level of the reads and writes. [default: strong]"),
-    option("-r", type=COUNT, help="Replicas that must respond to a read: a number, one, quorum or all."),
-    option("-w", type=COUNT, help="Replicas that must store a write on disk: a number, one, quorum or all."),
+    option("-r", type=COUNT, help="Replicas that must respond to a read: a number, one, local, quorum or all."),
+    option("-w", type=COUNT, help="Replicas that must store a write on disk: a number, one, local, quorum or all."),
     option(
         "--max-staleness",
         "max_staleness_s",

@@ -13,6 +13,7 @@ from kvstore.cli.commands.status.problems import ProblemList, fetch_problems, pr
 from kvstore.cli.common.admin.client import AdminClient, DiscoveredNodes, NodeStatus, all_failed_error
 from kvstore.cli.common.admin.membership_progress import describe_change, format_size, is_in_progress
 from kvstore.cli.common.admin.overview import ClusterOverview, ConvergenceOverview
+from kvstore.cli.common.admin.sites import by_site, print_sites
 from kvstore.cli.common.connect import with_nodes, with_store
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import common_options
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 _COLUMNS = ("name", "state", "zone", "http", "keys", "size", "in_sync", "compared")
 _RARE_COLUMNS = {"hints": "0", "oldest_hint": "0 s", "superseded": "0", "quarantined": "0"}
 """The columns that the table shows only if some member's value is not the usual one."""
-_CLUSTER_FIELDS = ("cluster_name", "cluster_id", "epoch", "n", "partitions", "moving")
+_CLUSTER_FIELDS = ("cluster_name", "cluster_id", "epoch", "n", "partitions", "moving", "sites", "site_tolerance")
 """The fields of a node's `GET /v1/cluster` response that `kvstore status` copies unchanged into its JSON output."""
 
 
@@ -77,8 +78,8 @@ def status_command(options: CliOptions) -> None:
         rare_columns.insert(0, "epoch")
     show_rows(
         "members",
-        rows,
-        (*_COLUMNS, *rare_columns, "ready"),
+        by_site(rows) if newest.sites else rows,
+        (*(("site",) if newest.sites else ()), *_COLUMNS, *rare_columns, "ready"),
         options.output,
         **{name: newest.raw.get(name) for name in _CLUSTER_FIELDS},
         unanswered=[failure.address for failure in discovered.failures],
@@ -91,6 +92,9 @@ def status_command(options: CliOptions) -> None:
     )
     if rows and not wants_json(options.output):
         print(f"\nReplicas per key: N = {newest.replica_count}. Epoch: {newest.epoch}.")
+        if newest.sites:
+            print()
+            print_sites(newest.raw)
 
 
 def _print_store_problems(options: CliOptions) -> None:
@@ -125,13 +129,13 @@ async def _fetch_change(nodes: Nodes, newest: NodeStatus) -> ChangeProgress | No
     return None
 
 
-def _recency(status: NodeStatus) -> tuple[int, bool]:
+def _recency(status: NodeStatus) -> tuple[int, bool, int]:
     """Return a sort key that ranks nodes by how useful their view of the cluster is.
 
-    The newest membership version ranks highest. Ties go to members.
+    The newest membership version ranks highest. Ties go to members, and then to the one that reaches most sites' nodes.
     """
     overview = status.overview
-    return overview.epoch, overview.is_member
+    return overview.epoch, overview.is_member, sum(site["available"] for site in overview.sites)
 
 
 def _seen_only_by_peers(responding: Mapping[str, NodeStatus], newest: ClusterOverview) -> dict[str, Row]:

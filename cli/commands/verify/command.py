@@ -9,7 +9,7 @@ from click.core import ParameterSource
 from kvstore.cli.commands.verify.render import check_with_progress, print_result
 from kvstore.cli.common.errors import CommandFailed, ExitCode, not_on_windows
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.options import DURATION, NewPath, ParsedType, connection_options, option, output_option
+from kvstore.cli.common.options import DURATION, SITES, NewPath, ParsedType, connection_options, option, output_option
 from kvstore.process.platforms import IS_POSIX
 from kvstore.tools.verify.formats import FORMATS, INITIAL_VALUES, guess_format, read_history
 from kvstore.tools.verify.history import HistoryError
@@ -118,6 +118,7 @@ def _parse_workloads(text: str) -> tuple[str, ...]:
     help="Directory for the run's history, timeline and node data. [default: a new temporary directory]",
 )
 @option("--nodes", type=click.Choice(["3", "5"]), default="3", help="With --local, the number of nodes.")
+@option("--sites", type=SITES, metavar="A=3,B=3,...", help="With --local, sites with their nodes, in place of --nodes.")
 @option(
     "--faults", metavar="LIST", default="all", help=f"With --local, the comma-separated faults to inject: {FAULTS}."
 )
@@ -157,6 +158,8 @@ def verify_command(
         raise click.UsageError("Conflicting options: use only one of --history, --endpoints and --local.")
     if run_options["tokens"] and not local:
         raise click.UsageError("--tokens needs --local. To send a token to running nodes, use --token-file.")
+    if run_options["sites"] and not (local and sum(run_options["sites"].values()) >= 3):
+        raise click.UsageError("--sites needs --local, and at least three nodes.")
     if history is not None:
         return _verify_history(history, history_format, timeline, time_limit, options.output)
     if not local and options.address_source is ParameterSource.DEFAULT:

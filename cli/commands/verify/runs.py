@@ -55,6 +55,7 @@ def run_and_check(
     seed: int | None,
     data: Path | None,
     nodes: str,
+    sites: dict[str, int] | None,
     faults: str,
     **plan_options: Any,
 ) -> ExitCode:
@@ -74,7 +75,8 @@ def run_and_check(
         workload,
         rate=rate or (110 if endpoints is None else 150),
         seed=secrets.randbelow(2**32) if seed is None else seed,
-        nodes=int(nodes),
+        nodes=sum(sites.values()) if sites else int(nodes),
+        sites=sites or {},
         faults=kinds,
         **plan_options,
     )

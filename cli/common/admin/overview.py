@@ -64,6 +64,7 @@ class ClusterOverview(msgspec.Struct, frozen=True):
     authentication: bool = False
     """Whether the node requires an access token."""
     restore_unfinished: bool = False
+    sites: tuple[dict[str, Any], ...] = ()
     convergence: ConvergenceOverview | None = None
 
     @classmethod

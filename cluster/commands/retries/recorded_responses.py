@@ -81,7 +81,7 @@ class RecordedResponses:
 
         `work` also returns whether its response is final. If it is not, a retry runs the request again.
         """
-        records.refuse_weak_automatic_key(command)
+        records.refuse_weak_key(command)
         command.start()
         command.fingerprint = command.submitter.fingerprint(command)
         run = _Run(self._node, command, await records.claim_key(self._node, command))

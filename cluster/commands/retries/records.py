@@ -20,7 +20,7 @@ from kvstore.cluster.commands.node_access import NodeAccess
 from kvstore.cluster.commands.retries import key_age
 from kvstore.cluster.commands.retries.refusals import NoRecord, Reason, RecordUnreadable, RetryRefused
 from kvstore.cluster.model import requests
-from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency import Level, LocalQuorum
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AtomicOperation, SetAction
@@ -55,10 +55,15 @@ def _names(command: Command) -> tuple[TxnIdempotencyKey, bytes | None]:
     return own, pointer_key(token, key.text) if token and secret and key.mode != "auto" else None
 
 
-def refuse_weak_automatic_key(command: Command) -> None:
-    """A key needs a majority, so a client library must not add one to a write whose level works without a majority."""
+def refuse_weak_key(command: Command) -> None:
+    """Refuse an idempotency key, which needs a majority, if the write must work without one.
+
+    That is a write with a local quorum, and any weak write to which a client library has added the key.
+    """
     if command.level is not Level.STRONG and command.retry_key and command.retry_key.mode in ("auto", "logged"):
         raise RetryRefused(Reason.WEAK_WRITE)
+    if type(command.needed) is LocalQuorum:
+        raise RetryRefused(Reason.LOCAL_WRITE)
 
 
 async def read(node: NodeAccess, command: Command, record_key: bytes) -> requests.ReadOk:

@@ -50,7 +50,7 @@ class Retries:
         if command.retry_key is None:
             return
         if command.level is not Level.STRONG:
-            records.refuse_weak_automatic_key(command)
+            records.refuse_weak_key(command)
             command.make_strong(self._node.majority)
         _, operation = command.operations[0]
         action = operation.action

@@ -18,7 +18,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest, ReplicasUnavailable, VersionMissing
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker
 from kvstore.cluster.protocol.messages.replication import Prepare, ReadRecord, RecordReply, Refused
-from kvstore.cluster.protocol.overlap import lacks
+from kvstore.cluster.protocol.overlap import lacks, newest_lacking
 from kvstore.storage.ballot import NONE, unix_ms_of, version_text
 from kvstore.storage.record import Record
 
@@ -47,9 +47,11 @@ async def read_at_least(services: NodeServices, reader: KeyReader, request: Read
         topology = services.topology()
         rounds = rounds + 1
         lagging = set()
-        for node_id in services.context.peer_health.readable(topology.replicas_of(key)):
+        for node_id in sorted(
+            services.context.peer_health.readable(topology.replicas_of(key)), key=services.remoteness
+        ):
             timeout_s = min(REPLICA_TIMEOUT_S * rounds, deadline_s - now_s())
-            reply = await services.send(node_id, ReadRecord(key, value=True), timeout_s)
+            reply = await services.send(node_id, ReadRecord(key, value=True, wants_deferred=True), timeout_s)
             if not isinstance(reply, RecordReply):
                 continue
             if (
@@ -58,10 +60,13 @@ async def read_at_least(services: NodeServices, reader: KeyReader, request: Read
                 and await _gc_watermark(services, node_id, key, timeout_s) >= version
             ):
                 return outcome  # The key was deleted, and its tombstone has been purged.
-            if request.level is not Level.STRONG and _may_return(reply.record, version, outcome.record):
+            shown = reply.record
+            if shown is None or shown.version < version:  # The version may be that of a deferred write.
+                shown = newest_lacking(shown, (reply,)) or shown
+            if request.level is not Level.STRONG and _may_return(shown, version, outcome.record):
                 names = tuple(sorted({*outcome.replicas, *topology.names([node_id])}))
-                return ReadOk(reader.visible_record(key, reply.record), len(names), names)
-            if reply.record is None or reply.record.version < version:
+                return ReadOk(reader.visible_record(key, shown), len(names), names)
+            if shown is None or shown.version < version:
                 lagging.add(node_id)
         # A member that is down may hold the write as a hint, even if it is no replica of the key.
         is_on_no_replica |= not services.down_members(topology) and lagging.issuperset(topology.replicas_of(key))

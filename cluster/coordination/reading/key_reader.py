@@ -3,7 +3,8 @@
 A strong read asks a majority of the key's replicas. If they disagree, the key's primary runs a read-back proposal,
 which commits the current value. A weak or eventual read returns the newest record among the replicas that it asks.
 protocol/reader.py has the algorithms, and digest_reads.py has the fast path for two replicas. protocol/overlap.py says
-how a read finds the weak writes that no record shows.
+how a read finds the weak writes that no record shows. A read with a local quorum runs on the part of the topology that
+is at this node's site.
 """
 
 from collections.abc import Callable, Mapping
@@ -21,7 +22,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Merge
-from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
+from kvstore.cluster.model.consistency import Level, LocalQuorum, adjusted_quorum_size
 from kvstore.cluster.model.intents import BUSY, intent_of, txn_record_of, visible_record
 from kvstore.cluster.model.outbox import unexpired
 from kvstore.cluster.model.requests import (
@@ -95,12 +96,15 @@ class KeyReader:
                 on_outcome(BUSY)
             return
         topology = self._topology()
+        if type(request.needed) is LocalQuorum:
+            topology, needed = self._services.local_read_quorum(topology)
+            request = replace(request, needed=needed)
         partition = partition_of(request.key, topology.partitions)
         node_ids = topology.replica_ids[partition]
         own_id = self.own_id
         votes = len if topology.change is None else topology.votes[partition]
         is_strong = request.level is Level.STRONG
-        if request.needed > topology.n or (is_strong and request.needed < topology.majority):
+        if request.needed > topology.n > 0 or (is_strong and request.needed < topology.majority):
             request = replace(request, needed=adjusted_quorum_size(request.level, topology.n, request.needed))
         one_is_enough = not is_strong and request.needed == 1
         if one_is_enough and own_id in node_ids and votes((own_id,)) and self._is_readable(own_id):
@@ -112,12 +116,8 @@ class KeyReader:
                 return
         alive = self._preferred_replicas(node_ids)
         if votes(alive) < request.needed:
-            if one_is_enough and (unverified := self.context.peer_health.unverified(topology.owners[partition])):
-                node_id = own_id if own_id in unverified else min(unverified, key=self._remoteness)
-                reading = self._read_unverified(node_id, request, on_outcome)
-                self._services.tasks.spawn(reading, "read an unverified replica")
-                return
-            on_outcome(ReplicasUnavailable(request.needed, votes(alive), topology.names(alive)))
+            if not (one_is_enough and self._begin_unverified_read(topology.owners[partition], request, on_outcome)):
+                on_outcome(ReplicasUnavailable(request.needed, votes(alive), topology.names(alive)))
             return
         if votes is not len:
             # During rebalancing, prefer nodes in both replica sets. Nodes that may not have the key yet come last.
@@ -129,13 +129,9 @@ class KeyReader:
         if two_are_enough and alive[0] == own_id:
             state = self._replica.peek_readable(request.key)
             wants_deferred = not is_strong or must_find_deferred(2, topology.n)
-            if (
-                self._displaced.newest
-                and state
-                and self._displaced.is_lacking(request.key, state.record, wants_deferred)
-            ):
-                state = None
-            if state is not None and not needs_read_back(self.context, state.record):
+            index = self._displaced
+            is_lacking = index.newest and state and index.is_lacking(request.key, state.record, wants_deferred)
+            if state is not None and not is_lacking and not needs_read_back(self.context, state.record):
                 self._digest_reads.add(alive[1], request.key, state.record, read, topology.epoch, wants_deferred)
                 return
         read.start()
@@ -167,6 +163,16 @@ class KeyReader:
             self.context.ballots.absorb(write.ballot)
             found = replace(found, record=self.visible_record(key, write))
         on_outcome(found)
+
+    def _begin_unverified_read(
+        self, node_ids: tuple[int, ...], request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]
+    ) -> bool:
+        """Read from a replica that has restarted without a majority. Return False if there is none."""
+        if unverified := self.context.peer_health.unverified(node_ids):
+            node_id = self.own_id if self.own_id in unverified else min(unverified, key=self._remoteness)
+            reading = self._read_unverified(node_id, request, on_outcome)
+            self._services.tasks.spawn(reading, "read an unverified replica")
+        return bool(unverified)
 
     async def _read_unverified(
         self, node_id: int, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]
@@ -231,6 +237,13 @@ class KeyReader:
             self._start_read_back(key)
         return record.as_tombstone() if record and is_expired(self.context, record) else record
 
+    def repair(
+        self, topology: Topology, request: ReadRequest, returned: Record | None, held: Mapping[int, Record | None]
+    ) -> None:
+        """Repair the replicas that a read has found to differ. That may take a majority of all sites."""
+        whole = self._topology() if type(request.needed) is LocalQuorum else topology
+        repair_replicas(self.context, whole, request.key, returned, held)
+
     def _start_read_back(self, key: bytes) -> None:
         """Ask the key's primary, in the background, to unlock the key if the transaction that locked it was abandoned.
 
@@ -270,6 +283,7 @@ class _ReadRun:
 
     reader: KeyReader
     topology: Topology
+    """For a local quorum, this is only the part at this node's site."""
     request: ReadRequest
     alive: tuple[int, ...]
     """The readable replicas, in the order in which they are asked."""
@@ -327,7 +341,7 @@ class _ReadRun:
             call_safely(self.on_outcome, ReadOk(result.record, len(names), names))
         else:
             assert_never(result)
-        repair_replicas(context, self.topology, self.request.key, result.record, self._read.held)
+        self.reader.repair(self.topology, self.request, result.record, self._read.held)
 
     def _propose(self, change: Change, on_outcome: Callable[[ChangeOutcome], None]) -> None:
         self.reader.context.submit(self.request.key, change, self.topology.majority, self.deadline_s, on_outcome)
@@ -355,7 +369,7 @@ class _ReadRun:
             names = tuple(sorted({*outcome.replicas, *self.topology.names(self._read.held)}))
             call_safely(self.on_outcome, ReadOk(outcome.record, len(names), names))
             if self.request.needed > self.topology.majority:  # The read-back may have left out a differing replica.
-                repair_replicas(self.reader.context, self.topology, self.request.key, outcome.record, self._read.held)
+                self.reader.repair(self.topology, self.request, outcome.record, self._read.held)
         elif isinstance(outcome, ReplicasUnavailable | NodeOverloaded):
             call_safely(self.on_outcome, outcome)
         elif isinstance(outcome, ReadBackResult | Unknown | LoggedResult):

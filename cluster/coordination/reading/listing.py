@@ -28,7 +28,7 @@ from kvstore.cluster.coordination.reading.range_reader import RangeReader
 from kvstore.cluster.coordination.reading.replicating_read import ReadFunction, read_and_replicate
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
+from kvstore.cluster.model.consistency import Level, LocalQuorum, adjusted_quorum_size
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.requests import (
     ListOk,
@@ -144,10 +144,10 @@ class KeyLister:
         deadline_s = self._context.clock.monotonic_s() + request.timeout_s
         while True:
             topology = self._topology()
-            needed = adjusted_quorum_size(request.level, topology.n, request.needed)
-            outcome = await self._page(
-                topology, replace(request, needed=needed), deadline_s, overlay or self._no_overlay
-            )
+            asked, needed = topology, adjusted_quorum_size(request.level, topology.n, request.needed)
+            if type(request.needed) is LocalQuorum:
+                asked, needed = self._services.local_read_quorum(topology)
+            outcome = await self._page(asked, replace(request, needed=needed), deadline_s, overlay or self._no_overlay)
             if not isinstance(outcome, ReplicasUnavailable) or self._topology() is topology:
                 return outcome
 

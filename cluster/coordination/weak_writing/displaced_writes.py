@@ -24,7 +24,7 @@ from kvstore.cluster.protocol.acceptor import ballot_in
 from kvstore.cluster.protocol.messages.replication import (
     Change,
     ChangeOutcome,
-    PeerReply,
+    PeerResult,
     ReadBackResult,
     ReadRecord,
     RecordReply,
@@ -243,7 +243,12 @@ class DisplacedWrites:
 
         A second merge would only leave a promise, which would defer the key's next weak write too.
         """
-        if node_id_of(record.version) == self._services.node_id or not self._is_writable_replica(key):
+        own_id = self._services.node_id
+        if (
+            node_id_of(record.version) == own_id
+            or not self._is_writable_replica(key)
+            or self._must_show(key) != [own_id]
+        ):
             return False
         state = self._services.replica.peek_committed(key)
         return state is not None and holds_weak(state.record, record.version)
@@ -323,29 +328,48 @@ class DisplacedWrites:
     def _finish_if_shown(
         self, key: bytes, version: int, outcome: WriteOk | ReadBackResult, otherwise: Callable[[], None]
     ) -> None:
-        """Delete a committed write, unless this node's replica would then hide it from reads (protocol/overlap.py).
-
-        An unhealthy replica may not catch up for a long time, and is not awaited unless it has only just started.
-        """
-        services = self._services
-        if services.health.flags == HealthFlag.UNVERIFIED and services.node_id in self._topology().replicas_of(key):
+        """Delete a committed write, unless a replica would then hide it from reads (protocol/overlap.py)."""
+        services, topology = self._services, self._topology()
+        if services.health.flags == HealthFlag.UNVERIFIED and services.node_id in topology.replicas_of(key):
             self._finish(key, None)
             return
-        if not self._is_writable_replica(key) or self._topology().name_of(services.node_id) in outcome.replicas:
-            self._finish(key, version)
-            return
+        awaited = [node_id for node_id in self._must_show(key) if topology.name_of(node_id) not in outcome.replicas]
         if isinstance(outcome, ReadBackResult):
             ballot = ballot_in(outcome.record)
         else:  # A merge reports only a version, which is also its ballot if the write got a new one.
             ballot = BALLOT_MAX if outcome.version == version else outcome.version
 
-        def on_read(_: int, reply: PeerReply) -> None:
-            if isinstance(reply, RecordReply) and may_forget(reply.record, version, ballot):
+        def ask_next() -> None:
+            if not awaited:
                 self._finish(key, version)
+            elif (node_id := awaited.pop()) == services.node_id:
+                services.replica.handle(ReadRecord(key, value=False), on_read, 0)
+            else:
+                self._context.transport.send(node_id, ReadRecord(key, value=False), on_read)
+
+        def on_read(_: int, reply: PeerResult) -> None:
+            if isinstance(reply, RecordReply) and may_forget(reply.record, version, ballot):
+                ask_next()
             else:
                 otherwise()
 
-        services.replica.handle(ReadRecord(key, value=False), on_read, 0)
+        ask_next()
+
+    def _must_show(self, key: bytes) -> list[int]:
+        """Return the replicas whose records must reflect a write before this node deletes its copy.
+
+        Without sites, an unhealthy replica is not awaited, because it may not catch up for a long time. With sites,
+        the other sites can commit a write without this one, so a local read may depend on this copy. The replicas that
+        are taking over the partition at this site then need the result too. Once they have it, the copy of an
+        unhealthy node that gives up the partition must not hold up that change.
+        """
+        topology, own_id = self._topology(), self._services.node_id
+        if not topology.sites or own_id not in topology.replicas_of(key):
+            return [own_id] if self._is_writable_replica(key) else []
+        sets = topology.at_site(self._services.site(topology).name).replica_sets[self._partition_of(key)]
+        gaining = [node_id for node_id in sets[-1] if node_id not in sets[0] and node_id != own_id]
+        is_replaced = own_id not in sets[-1] and not self._is_writable_replica(key)
+        return gaining if is_replaced else [*gaining, own_id]
 
     def _is_writable_replica(self, key: bytes) -> bool:
         node_id = self._services.node_id

@@ -4,13 +4,15 @@ Reads ask only replicas, so the coordinator's own copy counts only if it is one.
 same, because its own reads must show the write, and it is the node that starts the merge.
 
 During a membership change, only a node that is in both replica sets counts. Either set may be the one that remains.
+For a local quorum, the replicas at other sites do not count.
 """
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator
 from itertools import count
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.weak_writing.displaced_writes import DisplacedWrites
+from kvstore.cluster.model.consistency import LocalQuorum
 from kvstore.cluster.protocol.messages.replication import Respond, StoreDeferred, Unhealthy, WriteStored
 from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest, Step
 from kvstore.storage.ballot import NONE
@@ -33,32 +35,41 @@ class Handover:
     def counts_own_copy(self, key: bytes) -> bool:
         return self._services.node_id in self._services.topology().lasting_replicas_of(key)
 
-    def missing_copies(self, key: bytes, needed: int) -> int:
-        """Return how many other replicas must store a deferred write that needs this many copies."""
-        return needed - self.counts_own_copy(key)
+    def own_copy(self, key: bytes) -> tuple[int, ...]:
+        """Return this node's id if its stored copy counts as that of a replica."""
+        return (self._services.node_id,) if self.counts_own_copy(key) else ()
 
-    def targets(self, key: bytes) -> tuple[int, ...]:
-        """Return the other replicas that seem able to keep a deferred write of the key, nearest first."""
+    def missing_copies(self, key: bytes, needed: int, others: Collection[int] = ()) -> int:
+        """Return how many more replicas must store a deferred write, if this node and the replicas `others` have it."""
+        holders = (*self.own_copy(key), *others)
+        if type(needed) is LocalQuorum:
+            return max(needed - self._services.topology().local_write_votes(key, needed.site)(holders), 0)
+        return max(needed - len(holders), 0)
+
+    def targets(self, key: bytes, needed: int) -> tuple[int, ...]:
+        """Return the other replicas that count, and seem able to keep a deferred write of the key, nearest first."""
         services = self._services
-        health = services.context.peer_health
-        replicas = [node_id for node_id in services.topology().lasting_replicas_of(key) if node_id != services.node_id]
+        health, topology = services.context.peer_health, services.topology()
+        if type(needed) is LocalQuorum and not needed.site.needs_second_copy:
+            topology = topology.at_site(needed.site.name)
+        replicas = [node_id for node_id in topology.lasting_replicas_of(key) if node_id != services.node_id]
         running = [*filter(health.is_writable, replicas), *health.unverified(replicas)]
         return tuple(sorted(running, key=services.remoteness))
 
     def run(
-        self, key: bytes, record: Record, copies: int, is_needed: Callable[[], bool]
+        self, key: bytes, record: Record, needed: int, is_needed: Callable[[], bool]
     ) -> Generator[Step, Replies, list[int]]:
-        """Ask the nearest replicas, and then all, until `copies` have stored the write or that is no longer needed.
+        """Ask the nearest replicas, and then all, until enough have stored the write or that is no longer needed.
 
         Return the ids of those that have. The caller must enforce the timeout.
         """
         holders: list[int] = []
         for attempt in count():
-            if not (missing := copies - len(holders)) > 0 or not is_needed():
+            if not (missing := self.missing_copies(key, needed, holders)) or not is_needed():
                 break
             if attempt > 1:
                 yield Backoff(attempt - 1)
-            others = tuple(node_id for node_id in self.targets(key) if node_id not in holders)
+            others = tuple(node_id for node_id in self.targets(key, needed) if node_id not in holders)
             if targets := others[: None if attempt else missing]:
                 replies = yield SendRequest(StoreDeferred(key, record), min(missing, len(targets)), targets, hedge=True)
                 holders += [node_id for node_id, reply in replies if type(reply) is WriteStored]

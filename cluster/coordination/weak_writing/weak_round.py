@@ -8,7 +8,8 @@ from functools import partial
 from operator import attrgetter
 
 from kvstore.cluster.coordination.rounds import Round
-from kvstore.cluster.coordination.weak_writing.weak_write_run import WeakWriteContext, WeakWriteRun
+from kvstore.cluster.coordination.weak_writing.weak_write_run import WeakWriteContext, WeakWriteRun, write_votes
+from kvstore.cluster.model.consistency import LocalQuorum
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.acceptor import NOT_PROMISED_NEXT
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptedMany, AcceptMany, PeerResult
@@ -25,6 +26,8 @@ class WeakRound(Round[WeakWriteContext]):
     deadline_of = attrgetter("batch.replica_deadline_s")
 
     def begin(self) -> None:
+        if type(self._quorum) is LocalQuorum:
+            self.count_votes = write_votes(self.topology, self.writes[0].key, self._quorum)
         self._replies: dict[int, PeerResult] = {}
         self._followed: dict[int, Accept] = {}
         """The writes that have left the round and that a majority may not have yet, by position."""
@@ -77,7 +80,8 @@ class WeakRound(Round[WeakWriteContext]):
         if position not in self._skipped_by or (own_id in self.targets and own_id not in replies):
             return False
         run = WeakWriteRun(self.owner, self.writes[position], self.request.accepts[position].record, self.topology)
-        return sum(run.is_granted(reply) for _, reply in self._replies_to(position)) >= self._quorum
+        granted = [node_id for node_id, reply in self._replies_to(position) if run.is_granted(reply)]
+        return self.count_votes(granted) >= self._quorum
 
     def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
         """Acknowledge the writes that enough replicas have on disk, after storing hints for unreachable replicas.

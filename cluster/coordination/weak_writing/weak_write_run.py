@@ -14,10 +14,13 @@ A write ends in one of these ways:
 * Any other write that reaches too few replicas is reported as not applied or as having an unknown outcome. If a replica
   rejected it, it is also stored as a displaced write.
 
+A write with a local quorum is sent to all sites too, but counts only the replicas at this one. It fails if this node
+has no capacity to defer it, because its merge would wait for another site.
+
 A hint never counts as one of several requested copies.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from enum import Enum, auto
 from functools import partial
 from typing import assert_never
@@ -30,8 +33,10 @@ from kvstore.cluster.coordination.weak_writing.hints import HintedHandoff
 from kvstore.cluster.coordination.weak_writing.minority_writes import MinorityWrites
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange
+from kvstore.cluster.model.consistency import LocalQuorum
 from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown, WriteOk, WriteOutcome
 from kvstore.cluster.protocol.messages.replication import PeerResult
+from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.cluster.protocol.steps import Replies
 from kvstore.cluster.protocol.writes.weak_write import (
     RestartAbove,
@@ -50,6 +55,12 @@ HINT_STORAGE_FULL = (
     "no replica of the key is available, and this node's hint storage is full (hints_bytes_max). "
     "Bring the missing nodes back, or raise --hints-bytes-max"
 )
+NO_CAPACITY_TO_DEFER = "too many of its weak writes are still waiting for the other sites"
+
+
+def write_votes(topology: Topology, key: bytes, needed: int) -> VoteCounter:
+    """Return the function that counts the votes of the key's replicas for a write that needs this quorum."""
+    return topology.local_write_votes(key, needed.site) if type(needed) is LocalQuorum else topology.votes_of(key)
 
 
 class WeakWriteContext:
@@ -92,11 +103,20 @@ class WeakWriteContext:
         is_minority = needed < self._topology().majority and (needed == 1 or self.services.gate.is_open)
         if not (is_minority and self._can_store(key, record) and self.may_hold_only_copy):
             return False
-        missing = self.handover.missing_copies(key, needed)
-        return not missing or missing <= len(self.handover.targets(key))
+        missing = partial(self.handover.missing_copies, key, needed)
+        return not missing() or not missing(self.handover.targets(key, needed))
+
+    def may_merge(self, write: PendingWrite, record: Record) -> bool:
+        """Return False for a local write that would wait for its merge only because this node is behind with others."""
+        needed = write.batch.needed
+        is_local = type(needed) is LocalQuorum and needed < self._topology().majority
+        return not is_local or self._has_capacity(write.key, record)
 
     def _can_store(self, key: bytes, record: Record) -> bool:
-        return self.is_able and self.displaced.has_merge_capacity and self.hints.has_capacity(key, record)
+        return self.is_able and self._has_capacity(key, record)
+
+    def _has_capacity(self, key: bytes, record: Record) -> bool:
+        return self.displaced.has_merge_capacity and self.hints.has_capacity(key, record)
 
     def new_record(self, write: PendingWrite, above: int) -> Record:
         """Return the record for a write under a new ballot higher than `above`, and register the write as in flight."""
@@ -141,6 +161,7 @@ class WeakWriteRun(HasDeadline):
         self._topology = topology
         self._key = write.key
         self._node_ids = topology.replicas_of(write.key)
+        self._votes = write_votes(topology, write.key, write.batch.needed)
         self.deadline_s = write.deadline_s
         self._phase = Phase.SENDING
         self._set_record(record)
@@ -155,9 +176,10 @@ class WeakWriteRun(HasDeadline):
             majority=self._topology.majority,
             name_of=self._topology.name_of,
             horizon=self._shared.horizon,
-            votes=self._topology.votes_of(self._key),
+            votes=self._votes,
             node_ids=self._node_ids,
             may_defer=self._shared.may_defer(self._write, record),
+            may_merge=self._shared.may_merge(self._write, record),
         )
 
     # -- sending -----------------------------------------------------------------------------------------------------
@@ -183,8 +205,9 @@ class WeakWriteRun(HasDeadline):
         """
         steps = self._protocol.run(yielding=has_majority, replies=self._replies)
         deadline_s = self._write.batch.replica_deadline_s
+        callbacks = self._on_result, self.on_too_few_acks
         driver = ProtocolDriver(
-            self._context, self._key, steps, deadline_s, self._on_result, self.on_too_few_acks, self._topology
+            self._context, self._key, steps, deadline_s, *callbacks, self._topology, votes=self._votes
         )
         driver.on_late_reply = partial(self._shared.minority_writes.note_reply, self._record.version)
         driver.start()
@@ -231,7 +254,9 @@ class WeakWriteRun(HasDeadline):
         protocol = self._protocol
         # A record from a wrong clock may win over this write in the end, although the client never read it.
         is_hintable = self._write.batch.is_hintable and not protocol.saw_future_version
-        if protocol.is_displaced and self._shared.hints.has_capacity(self._key, self._record):
+        if protocol.is_displaced and not (protocol.may_merge or protocol.may_be_applied):
+            self._fail(NO_CAPACITY_TO_DEFER)
+        elif protocol.is_displaced and self._shared.hints.has_capacity(self._key, self._record):
             self._enter(Phase.STORING)
             on_stored = self._on_displaced_stored if is_hintable else self._fail
             self._shared.services.replica.states.store_displaced(self._key, self._record, on_stored)
@@ -251,38 +276,47 @@ class WeakWriteRun(HasDeadline):
         if self._phase is Phase.RESERVING:
             self._enter(Phase.STORING)
             self._shared.displaced.defer(self._key, self._record, self._on_deferred_stored, self._on_merged)
-            if missing := self._shared.handover.missing_copies(self._key, self._write.batch.needed):
-                self._hand_over(missing)
+            if self._missing_copies():
+                self._hand_over()
+
+    def _missing_copies(self, others: Sequence[int] = ()) -> int:
+        return self._shared.handover.missing_copies(self._key, self._write.batch.needed, others)
 
     def _on_deferred_stored(self) -> None:
         """If a membership change has begun to move the key away meanwhile, only the merge acknowledges the write."""
         self._follow(is_deferred=True)
-        if not self._shared.handover.missing_copies(self._key, self._write.batch.needed):
+        if not self._missing_copies():
             self._acknowledge_stored(self._own_copy())
 
-    def _hand_over(self, copies: int) -> None:
-        commits = self._shared.services.commits
+    def _hand_over(self) -> None:
+        commits, handover, batch = self._shared.services.commits, self._shared.handover, self._write.batch
         when_stored = partial(commits.on_durable, commits.ticket)
 
         def on_stored(others: Sequence[int]) -> None:
-            holders = (*self._own_copy(), *others)
-            if len(holders) >= self._write.batch.needed or self._write.batch.is_hintable:
-                self._acknowledge_stored(holders)
+            if not self._missing_copies(others) or batch.is_hintable:
+                self._acknowledge_stored((*self._own_copy(), *others))
 
         def on_end(others: Sequence[int] = ()) -> None:
             when_stored(partial(on_stored, others))
 
-        steps = self._shared.handover.run(self._key, self._record, copies, lambda: self._phase is not Phase.REPORTED)
-        deadline_s = self._write.batch.replica_deadline_s
-        ProtocolDriver(self._context, self._key, steps, deadline_s, on_end, on_end, node_ids=self._node_ids).start()
+        steps = handover.run(self._key, self._record, batch.needed, lambda: self._phase is not Phase.REPORTED)
+        targets = handover.targets(self._key, batch.needed)
+        ProtocolDriver(
+            self._context, self._key, steps, batch.replica_deadline_s, on_end, on_end, node_ids=targets
+        ).start()
 
     def _own_copy(self) -> tuple[int, ...]:
-        """Return this node's id if its stored copy counts as that of a replica."""
-        return (self._shared.services.node_id,) if self._shared.handover.counts_own_copy(self._key) else ()
+        return self._shared.handover.own_copy(self._key)
 
     def _on_merged(self, outcome: WriteOk) -> None:
         self._shared.minority_writes.discard(self._record.version)
-        self._report(outcome)
+        needed = self._write.batch.needed
+        if type(needed) is not LocalQuorum or self._votes_of(outcome.replicas) >= needed:
+            self._report(outcome)
+
+    def _votes_of(self, names: Collection[str]) -> int:
+        """During a membership change, the weaker replica set counts."""
+        return self._votes([node_id for node_id in self._node_ids if self._topology.name_of(node_id) in names])
 
     def hint(self) -> None:
         """Store a write that reached no replica as a hint, which is then its only copy."""
@@ -349,9 +383,7 @@ class WeakWriteRun(HasDeadline):
 
     def _failure(self, reason: str = "") -> Unknown | ReplicasUnavailable:
         names = tuple(sorted(self._protocol.acknowledged_by))
-        needed = self._write.batch.needed
-        holders = [node_id for node_id in self._node_ids if self._topology.name_of(node_id) in names]
-        got = self._topology.votes_of(self._key)(holders)  # During a membership change, the weaker replica set counts.
+        needed, got = self._write.batch.needed, self._votes_of(names)
         if self._protocol.may_be_applied or self._phase is Phase.STORING:
             return Unknown(needed, got, names, self._record.version)
         return ReplicasUnavailable(needed, got, names, reason)

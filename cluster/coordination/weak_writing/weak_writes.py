@@ -6,14 +6,15 @@ its own (weak_write_run.py).
 """
 
 from collections.abc import Iterable
+from functools import partial
 from operator import attrgetter
 
 from kvstore.cluster.coordination.rounds import Accepts, TickBatch, split_accepts
 from kvstore.cluster.coordination.weak_writing.announcements import WeakWriteAnnouncer
 from kvstore.cluster.coordination.weak_writing.weak_round import WeakRound
-from kvstore.cluster.coordination.weak_writing.weak_write_run import WeakWriteContext, WeakWriteRun
+from kvstore.cluster.coordination.weak_writing.weak_write_run import WeakWriteContext, WeakWriteRun, write_votes
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency import Level, LocalQuorum
 from kvstore.cluster.model.requests import ReplicasUnavailable
 from kvstore.cluster.protocol.acceptor import Acceptor, is_contended
 from kvstore.cluster.protocol.messages.replication import Accept
@@ -40,21 +41,37 @@ class WeakWriter:
         self._topology = shared.services.topology
         self._own_id = shared.services.node_id
         self._announcer = WeakWriteAnnouncer(self.context, self._topology().partitions)
-        self._tick_batch = TickBatch(self.context, self._topology, start=self._start, may_wait=self._may_wait_for_disk)
+        new_batch = partial(TickBatch, self.context, self._topology, may_wait=self._may_wait_for_disk)
+        self._tick_batch = new_batch(start=self._start)
+        self._local_tick_batch = new_batch(start=self._start_local)
 
     def submit(self, batch: ChangeBatch, indexes: Iterable[int], level: Level) -> None:
         """Write the batch's puts at `indexes`. Each put gets exactly one outcome, by its deadline."""
+        tick_batch = self._local_tick_batch if type(batch.needed) is LocalQuorum else self._tick_batch
         if level is Level.EVENTUAL and batch.needed == 1 and self.shared.may_hold_only_copy:
             now_s = self.context.clock.monotonic_s()
             batch.hint_at_s = min(now_s + HINT_AFTER_S, (now_s + batch.deadline_s) / 2)
         for index in indexes:
             key, change = batch.changes[index]
-            self._tick_batch.add(PendingWrite(batch, index, key, change, batch.deadline_s))
+            tick_batch.add(PendingWrite(batch, index, key, change, batch.deadline_s))
 
     def _may_wait_for_disk(self, write: PendingWrite) -> bool:
         if (reason := self.shared.services.reason_not_to_wait_for_disk(write.deadline_s)) is not None:
             write.report(ReplicasUnavailable(write.batch.needed, 0, (), reason))
         return reason is None
+
+    def _start_local(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
+        """Start writes with a local quorum, whose size follows this topology, if their site has enough replicas."""
+        site = self.shared.services.site(topology)
+        needed = site.quorum(is_write=True) if topology.sites else topology.majority
+        available = write_votes(topology, writes[0].key, needed)(alive)
+        for write in writes:
+            write.batch.needed = needed
+            if available < needed:
+                here = topology.at_site(site.name).by_node_id
+                write.report(ReplicasUnavailable(needed, available, topology.names(here.keys() & alive)))
+        if available >= needed:
+            self._start(writes, alive, topology)
 
     def _start(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
         """Start weak writes that have the same replicas, batched into shared messages where possible."""
@@ -66,7 +83,7 @@ class WeakWriter:
         for write, key, entry in zip(writes, keys, peek(keys), strict=True):
             batch = write.batch
             is_alone = not available and batch.needed == 1 and self._stands_in_for_replica(key, topology)
-            if available < batch.needed and not batch.is_hintable and not is_alone:
+            if available < batch.needed and not (batch.is_hintable or is_alone or type(batch.needed) is LocalQuorum):
                 write.report(ReplicasUnavailable(batch.needed, available, topology.names(alive)))
                 continue
             state = EMPTY_STATE if entry is None else entry.state

@@ -13,7 +13,8 @@ once. It is not resent under another ballot while any replica may have accepted 
    later. The outcome is unknown.
 
 A write that needs fewer replicas than a majority does not wait for steps 2 to 4. After a refusal, that many replicas
-store it as a deferred write, and the coordinator acknowledges it and merges it in the background.
+store it as a deferred write, and the coordinator acknowledges it and merges it in the background. For a local quorum,
+`votes` counts only the replicas at one site, so a merge that the other sites have committed acknowledges nothing.
 
 A replica may hold a version so far in the future that it must come from a wrong clock. Such a record does not count as
 superseding the write, because the write would be acknowledged and never be readable. If every replica reports that it
@@ -90,6 +91,8 @@ class WeakWrite:
     votes: VoteCounter = len
     may_defer: bool = False
     """True if the write may be acknowledged once `needed` replicas have stored it beside their records."""
+    may_merge: bool = True
+    """False if the write must fail rather than wait for the key's primary, which may be at another site."""
 
     def __post_init__(self) -> None:
         self.version = self.record.version
@@ -129,11 +132,8 @@ class WeakWrite:
             if self._may_restart(replies):
                 return RestartAbove(max(reply.highest for _, reply in replies if type(reply) is Refused))
             if any(self.needs_merge(reply) for _, reply in replies):
-                outcome = yield from self._merge()
-                if isinstance(outcome, ReadBackResult) and self._is_from_future(outcome.record):
+                if not self.may_merge or not (yield from self._merge_and_replicate()):
                     return WriteBlocked()
-                if isinstance(outcome, ReadBackResult) and outcome.record is not None and not self._has_quorum:
-                    yield from self._replicate_further(outcome.record)
                 if self._has_quorum:
                     return WriteAcknowledged()
                 if not yielding:
@@ -185,12 +185,21 @@ class WeakWrite:
         self.acknowledged_by.update(self.name_of(node_id) for node_id, reply in replies if self.is_acknowledged(reply))
         self.is_displaced = self.is_displaced or any(self.needs_merge(reply) for reply in results)
 
+    def _merge_and_replicate(self) -> Generator[Step, Replies, bool]:
+        """Run step 2. Return False if the key's committed record comes from a wrong clock."""
+        outcome = yield from self._merge()
+        if isinstance(outcome, ReadBackResult) and self._is_from_future(outcome.record):
+            return False
+        if isinstance(outcome, ReadBackResult) and outcome.record is not None and not self._has_quorum:
+            yield from self._replicate_further(outcome.record)
+        return True
+
     def _merge(self) -> Generator[Step, Replies, ChangeOutcome]:
         was_possibly_applied = self.may_be_applied
         self.may_be_applied = True
         # For a Propose step, the driver sends back an outcome instead of a list of replies.
         outcome = cast(
-            ChangeOutcome, (yield Propose(Merge(self.record, is_pending=True), max(self.needed, self.majority)))
+            ChangeOutcome, (yield Propose(Merge(self.record, is_pending=True), max(self.majority, int(self.needed))))
         )
         if isinstance(outcome, WriteOk | ReadBackResult):
             self.is_displaced = False

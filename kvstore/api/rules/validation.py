@@ -11,7 +11,7 @@ from typing import Any, get_args
 from kvstore.api import limits
 from kvstore.api.operations import Operands, OperationSpec
 from kvstore.api.parsers.durations import shortest_duration_text
-from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, quorum_size
+from kvstore.cluster.model.consistency import LOCAL, Level, QuorumTooLarge, QuorumTooSmall, Site, quorum_size
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
@@ -270,13 +270,18 @@ def level(name: str) -> Level:
         raise invalid_parameter("consistency", reason) from None
 
 
-def replicas(name: str, count: int | str | None, consistency: Level, n: int) -> int:
-    """Validate the parameter `r` or `w`, and return how many of the `n` replicas must respond.
+def replicas(name: str, count: int | str | None, consistency: Level, site: Site) -> int:
+    """Validate the parameter `r` or `w` of a request at this site, and return how many replicas must respond.
 
     If `count` is None, the result is the default for the consistency level.
     """
     if isinstance(count, str) and count not in NAMED_COUNTS:
-        raise invalid_parameter(name, f"{count!a:.40} is not a replica count; use a whole number, one, quorum or all")
+        raise invalid_parameter(
+            name, f"{count!a:.40} is not a replica count; use a whole number, one, local, quorum or all"
+        )
+    if count == LOCAL:
+        return _local_quorum(name, consistency, site)
+    n = site.n
     try:
         return quorum_size(consistency, n, count)
     except QuorumTooSmall as error:
@@ -285,6 +290,26 @@ def replicas(name: str, count: int | str | None, consistency: Level, n: int) -> 
     except QuorumTooLarge as error:
         needed = quorum_size(consistency, n, None)
         raise BadRequest(f"{error}.", code="quorum-too-large", needed=needed, limit=n) from None
+
+
+def _local_quorum(name: str, consistency: Level, site: Site) -> int:
+    if consistency is Level.STRONG:
+        raise BadRequest(
+            f"Quorum too small: a strong request needs a majority of all replicas, but {name}=local asks one site. "
+            f"Leave out {name}, or choose consistency=weak.",
+            code="quorum-too-small",
+            needed=quorum_size(consistency, site.n, None),
+            level=str(consistency),
+        )
+    if not site.replicas:
+        reason = f"the site {site.name!r} of this node has no replicas; send the request to another site"
+        raise invalid_parameter(name, f"local is not available, because {reason}, or use a number")
+    return site.quorum(is_write=name == "w")
+
+
+def no_local_quorum(name: str, noun: str) -> BadRequest:
+    """Return the error for `r=local` or `w=local` in a request that cannot keep its guarantee."""
+    return invalid_parameter(name, f"{noun} cannot use a local quorum; leave out {name}")
 
 
 def condition(precondition: Condition, consistency: Level) -> Condition:

@@ -122,7 +122,10 @@ class Request(Struct, frozen=True):
     @property
     def stays_near(self) -> bool:
         """Return True if the nearest node should get the request even while that node reaches no quorum."""
-        return self.query.get("consistency", "strong") != "strong" or "max-staleness" in self.query
+        query = self.query
+        if not query:
+            return False
+        return self.is_weak or "max-staleness" in query or "local" in (query.get("r"), query.get("w"))
 
 
 class AlreadyApplied(Exception):

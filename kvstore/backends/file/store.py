@@ -39,7 +39,7 @@ from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, LeaderReport, PageCount, StoreIdentity
 from kvstore.backends.version_filter import VersionFilter
-from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency import Level, Site
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.outcomes import BreakResult
@@ -72,6 +72,7 @@ READS_PER_YIELD = 16
 A read of the file normally completes without suspending its task, so a polling loop would otherwise starve all other
 tasks.
 """
+_SITE = Site("", entries.REPLICAS, entries.REPLICAS)
 
 
 class FileStore(LocalStore):
@@ -238,9 +239,9 @@ class FileStore(LocalStore):
     def _consistency_level(self, options: CallOptions) -> Level:
         level = Level.STRONG if options.consistency is None else validation.level(options.consistency)
         if options.r is not None:
-            validation.replicas("r", options.r, level, entries.REPLICAS)
+            validation.replicas("r", options.r, level, _SITE)
         if options.w is not None:
-            validation.replicas("w", options.w, level, entries.REPLICAS)
+            validation.replicas("w", options.w, level, _SITE)
         return level
 
     async def _run_operation(self, operation: ValidatedOp, level: Level, options: CallOptions) -> list[Any]:

@@ -74,12 +74,12 @@ class AsyncBatches(ClientBase):
             operations: Up to 1,000 operations, with at most 16 MiB of values in total.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level. A
                 batch with an `Incr` or an `Append` has the same default as `incr()`.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
-                strong level, and one at the others.
+            r: How many replicas must respond: a number, "one", "local" (a majority at the node's site), "quorum" or
+                "all". The default is a majority at the strong level, and one at the others.
             max_staleness: The bound on staleness, as for `get()`. The batch must contain only gets. The `age` in each
                 receipt is the highest of the batch.
-            w: How many replicas must have the write on disk: a number, "one", "quorum" or "all". The default is a
-                majority at the strong level, and one at the others.
+            w: How many replicas must have the write on disk: a number, "one", "local" (a majority at the node's site),
+                "quorum" or "all". The default is a majority at the strong level, and one at the others.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.

@@ -308,7 +308,7 @@ class AsyncHistory(AsyncKeys):
             bytes_max: The quota for the bytes of the prefix's keys, values and history.
             consistency: The consistency level of requests that name none: "strong", "weak" or "eventual". A client
                 with a level of its own names that level in each request.
-            r: The number of replicas for reads that name no `r`: a number, "one", "quorum" or "all".
+            r: The number of replicas for reads that name no `r`: a number, "one", "local", "quorum" or "all".
             w: The number of replicas for writes that name no `w`, in the same form.
             writes_need: The minimum for every write: the "strong" level, or a `w` of "quorum" or "all". A write that
                 asks for less raises `BadRequest`.

@@ -78,8 +78,8 @@ class AsyncKeys(AsyncAtomicOperations):
                 fencing token, writes to the key with an older token of the same lock are rejected. Pass `fence` to a
                 read if you will write something based on the value while you hold the lock. Such a read must be strong.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
-                strong level, and one at the others.
+            r: How many replicas must respond: a number, "one", "local" (a majority at the node's site), "quorum" or
+                "all". The default is a majority at the strong level, and one at the others.
             max_staleness: Lets the node answer from its memory, with a result that reflects every strong write that was
                 acknowledged more than this many seconds before the call. It replaces the client's level, and cannot be
                 combined with `consistency`, `r` or `fence`. A local file and etcd read at the strong level.
@@ -125,8 +125,8 @@ class AsyncKeys(AsyncAtomicOperations):
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
-                strong level, and one at the others.
+            r: How many replicas must respond: a number, "one", "local" (a majority at the node's site), "quorum" or
+                "all". The default is a majority at the strong level, and one at the others.
             max_staleness: The bound on staleness, as for `get()`.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
@@ -178,8 +178,8 @@ class AsyncKeys(AsyncAtomicOperations):
                 ignored.
             content_type: The media type to store with the value. The default is "application/octet-stream".
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            w: How many replicas must have the write on disk: a number, "one", "quorum" or "all". The default is a
-                majority at the strong level, and one at the others.
+            w: How many replicas must have the write on disk: a number, "one", "local" (a majority at the node's site),
+                "quorum" or "all". The default is a majority at the strong level, and one at the others.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
@@ -224,8 +224,8 @@ class AsyncKeys(AsyncAtomicOperations):
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            w: How many replicas must have the write on disk: a number, "one", "quorum" or "all". The default is a
-                majority at the strong level, and one at the others.
+            w: How many replicas must have the write on disk: a number, "one", "local" (a majority at the node's site),
+                "quorum" or "all". The default is a majority at the strong level, and one at the others.
             idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
                 the same idempotency key within ten minutes, you get the first result and nothing is written again.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.

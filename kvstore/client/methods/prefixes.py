@@ -58,8 +58,8 @@ class AsyncListings(ClientBase):
             snapshot: If True, list the keys as they were at one moment, as in `list()`. The whole listing then arrives
                 as one page.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
-                strong level, and one at the others.
+            r: How many replicas must respond: a number, "one", "local" (a majority at the node's site), "quorum" or
+                "all". The default is a majority at the strong level, and one at the others.
             timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
 
         Returns:
@@ -120,8 +120,8 @@ class AsyncListings(ClientBase):
                 strong whatever the client's default level. The client reads all entries before it yields the first,
                 and holds up to 256 MiB of them in memory.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
-                strong level, and one at the others.
+            r: How many replicas must respond: a number, "one", "local" (a majority at the node's site), "quorum" or
+                "all". The default is a majority at the strong level, and one at the others.
             timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
 
         Yields:
@@ -172,8 +172,8 @@ class AsyncListings(ClientBase):
             progress: A function that is called after each page of keys with the number of keys counted so far. It must
                 not block or call the client.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level.
-            r: How many replicas must respond: a number, "one", "quorum" or "all". The default is a majority at the
-                strong level, and one at the others.
+            r: How many replicas must respond: a number, "one", "local" (a majority at the node's site), "quorum" or
+                "all". The default is a majority at the strong level, and one at the others.
             timeout: The time limit in seconds for each page of keys. The default is the client's timeout.
 
         Returns:

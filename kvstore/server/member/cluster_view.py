@@ -119,6 +119,7 @@ class ClusterView:
 
     def _follow_topology(self) -> None:
         self.topology = self._membership.topology
+        self.site = self.topology.site_of(self.node_name)
         self.is_outside_cluster = self._not_serving_reason() is not None
         self.is_removed = not (self._membership_state.is_member or self._membership_state.is_joining)
 

@@ -1,6 +1,7 @@
 """Judges whether every key has a majority of its replicas, and whether it would keep one if more members stopped.
 
-A policy can demand more than a majority. Its prefix is *blocked* while some partition has fewer replicas than that.
+A policy can demand more than a majority. Its prefix is *blocked* while some partition has fewer replicas than that. A
+policy with a local quorum is blocked while a site still has members to take requests, but no majority of its replicas.
 
 The problems, the gauges, the console and `GET /v1/cluster/health` all show this judgement.
 
@@ -14,9 +15,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from kvstore.cluster.membership.topology import Placement, Topology
-from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.model.consistency import LOCAL, majority
 from kvstore.cluster.model.consistency_policies import Demand
 from kvstore.cluster.model.problems import StoreProblem
+from kvstore.cluster.model.sites import SiteStatus, site_of
 from kvstore.server.problems.kinds import Kind, kind_of
 
 if TYPE_CHECKING:
@@ -100,7 +102,36 @@ class Availability:
             return []
         absent_ids = self._node_ids(absent)
         counts = {(len(ids), len({*ids} - absent_ids) - failures) for sets in set(partitions) for ids in sets}
-        return [each for each in self.demands if any(each.replicas(n) > max(left, majority(n)) for n, left in counts)]
+        lacks_local = bool(self.sites_without_quorum(absent, failures))
+
+        def is_unmet(demand: Demand) -> bool:
+            if demand.value == LOCAL:
+                return lacks_local
+            return any(demand.replicas(n) > max(left, majority(n)) for n, left in counts)
+
+        return [*filter(is_unmet, self.demands)]
+
+    def sites_without_quorum(self, absent: Set[str], failures: int = 0) -> list[str]:
+        """Return the sites that may have a running member, but no local quorum, after this many more failures."""
+        absent_ids, found = self._node_ids(absent), []
+        for site, replicas in self.topology.sites.items():
+            here = self.topology.at_site(site)
+            running = len(here.by_node_id.keys() - absent_ids)
+            margin = min(_margin(node_ids, absent_ids) for sets in set(here.replica_sets) for node_ids in sets)
+            if replicas and running and margin < min(failures, running - 1):
+                found.append(site)
+        return found
+
+    def sites(self) -> list[SiteStatus]:
+        """Describe each site, if the cluster has sites."""
+        missing, statuses = self.missing.keys(), []
+        without_quorum = self.sites_without_quorum(missing)
+        for site, replicas in self.topology.sites.items():
+            names = [member.name for member in self.topology.members if site_of(member.zone) == site]
+            available = len(names - missing)
+            has_quorum = bool(replicas and available) and site not in without_quorum
+            statuses.append(SiteStatus(site, replicas, len(names), available, has_quorum, not self.at_risk(names)))
+        return statuses
 
     def _needed_sets(self) -> Sequence[Placement]:
         """Return both replica sets in every phase of a membership change, which advances while a member is stopped."""

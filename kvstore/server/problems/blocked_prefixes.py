@@ -5,6 +5,7 @@ A caller is told a prefix only if its token covers some of the keys under it.
 
 from collections.abc import Iterator, Sequence
 
+from kvstore.cluster.model.consistency import LOCAL
 from kvstore.cluster.model.consistency_policies import Demand
 from kvstore.cluster.model.problems import StoreProblem
 from kvstore.server.auth.permissions import PermissionSet
@@ -41,11 +42,14 @@ def blocked_prefix_problems(availability: Availability, permissions: PermissionS
         return
     demands, missing = availability.blocked(), f"Missing: {list_members(availability.missing)}."
     visible = visible_prefixes(demands, permissions)
+    sites = availability.sites_without_quorum(availability.missing.keys())
     for prefix, own in visible.items():
         failing = " and ".join(_FAILING[each.setting] for each in own)
+        is_local = all(each.value == LOCAL for each in own)
+        place = f"at {' and '.join(sites)}" if is_local else "on the missing members"
         yield Kind.PREFIX_BLOCKED.problem(
             f"Prefix blocked: the policy of the prefix {prefix!r} has {_settings(own)}, so {failing} fail for its keys "
-            f"on the missing members. {missing}",
+            f"{place}. {missing}",
             prefix=prefix,
         )
     if any(demand.prefix not in visible for demand in demands):

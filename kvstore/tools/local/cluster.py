@@ -4,7 +4,7 @@ The node with index i uses these ports:
 
     HTTP     base port + i          for applications
     peer     base port + 100 + i    for the other nodes
-    proxied  base port + 150 + i    the peer port behind a proxy (see kvstore/tools/verify/faults/links.py)
+    proxied  base port + 150 + i    the peer port behind a proxy (see kvstore/tools/local/links.py)
 """
 
 import asyncio
@@ -14,7 +14,8 @@ import signal
 import socket
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import cycle
 from pathlib import Path
 
 from kvstore.process.unpatched import monotonic
@@ -79,6 +80,16 @@ class Layout:
     def names(self) -> list[str]:
         """Return the node names: n1, n2, and so on."""
         return [f"n{number}" for number in range(1, self.nodes + 1)]
+
+    def sites(self) -> dict[str, str]:
+        """Return the site of each node, by node name. The result is empty unless every zone names a site."""
+        sites = [zone.rpartition("/")[0] for zone in self.zones]
+        return dict(zip(self.names(), cycle(sites), strict=False)) if all(sites) else {}
+
+    def with_sites(self, counts: Mapping[str, int]) -> Layout:
+        """Return a layout with this many nodes at each site, which all store every key."""
+        zones = tuple(f"{site}/{number + 1}" for site, count in counts.items() for number in range(count))
+        return replace(self, nodes=len(zones), replicas=len(zones), zones=zones)
 
     def http_port(self, index: int) -> int:
         """Return the HTTP port of the node at this index in names()."""

@@ -38,7 +38,7 @@ def describe_invocation(operation: Operation) -> str:
     names: tuple[str, ...]
     names = ("ttl",) if operation.kind == OperationKind.ACQUIRE else ("lock", "fence", "ttl", "amount", "from", "to")
     if operation.kind.startswith("quorum-"):
-        names = ("level", "r", "w", "n", "ttl", "via", "replay", "node")
+        names = ("level", "r", "w", "n", "site", "ttl", "via", "replay", "node")
     elif operation.kind == OperationKind.BOUNDED_READ:
         names = ("max_staleness", "via", "node")
     parts += [f"{name} {operation.extra[name]}" for name in names if name in operation.extra]

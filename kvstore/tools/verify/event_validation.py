@@ -154,7 +154,7 @@ _OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, _Rule]]] = {
     OperationKind.MIRROR_AUDIT: {"min": _NUMBER},
     OperationKind.PLAN: {"unknown": _KEYS},
     **{
-        kind: {"level": _LEVEL, "n": _INTEGER, "r": _INTEGER, "w": _INTEGER}
+        kind: {"level": _LEVEL, "n": _INTEGER, "r": _INTEGER, "w": _INTEGER, "site": _STRING}
         for kind in (*quorums.READS, *quorums.CHANGES, OperationKind.QUORUM_PREFIX_DELETE)
     },
 }

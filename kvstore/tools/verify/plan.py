@@ -68,6 +68,8 @@ class RunPlan:
     """If True, the run's keys (or the data directories of a local cluster) are not deleted afterwards."""
     nodes: int = 3
     """The number of nodes in the local cluster, if the run starts one."""
+    sites: Mapping[str, int] = field(default_factory=dict)
+    """The number of those nodes at each site, if the local cluster has sites."""
     faults: Sequence[str] = ()
     """The names of the faults to inject into the local cluster; see `KINDS` in faults/schedule.py."""
     credentials: Credentials = NO_CREDENTIALS

@@ -76,7 +76,8 @@ async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
     if skip_message:
         progress.print_line(skip_message)
     root = write_root_token(directory) if plan.tokens else NO_CREDENTIALS
-    cluster = FaultyCluster(directory, plan.nodes, rng=random.Random(f"{plan.seed}/links"), small_disk=disk, root=root)
+    rng = random.Random(f"{plan.seed}/links")
+    cluster = FaultyCluster(directory, plan.nodes, rng=rng, small_disk=disk, root=root, sites=plan.sites)
     async with cluster.running():
         progress.print_line(f"{plan.nodes} nodes are ready after {time.monotonic() - began_s:.1f} s")
         urls = {name: cluster.urls[name] for name in cluster.names}

@@ -1,13 +1,15 @@
 """The combinations of a consistency level, W and R that are worth comparing, and what each one guarantees."""
 
 from dataclasses import dataclass
+from typing import Literal
 
 from kvstore.api.parsers.durations import duration_text
-from kvstore.values import Consistency
+from kvstore.values import Consistency, Count
 
 GUARANTEES = {
     "linearizable": "requests take effect in one order, and a read sees every acknowledged write",
     "not stale": "R + W > N, so a read sees every acknowledged write",
+    "same site": "a read sees every write that was acknowledged at its own site",
     "own writes": "a read sees the writes of its own session, but can miss those of other clients",
     "within bound": "a read sees every strong write that was acknowledged more than the bound ago",
     "none": "a read can miss an acknowledged write",
@@ -26,6 +28,16 @@ class Choice:
     in_session: bool = False
     bound_s: float | None = None
     """The bound on staleness of the reads. The level and W then apply only to the writes."""
+    read_site: Literal["same", "other"] | None = None
+    """For local quorums, where a write is read. `w`, `r` and `n` then count the replicas of one site."""
+
+    @property
+    def requested_w(self) -> Count:
+        return "local" if self.read_site else self.w
+
+    @property
+    def requested_r(self) -> Count:
+        return "local" if self.read_site else self.r
 
     @property
     def name(self) -> str:
@@ -33,6 +45,8 @@ class Choice:
             return f"bounded {duration_text(self.bound_s)}"
         if self.in_session:
             return "weak session"
+        if self.read_site:
+            return f"local, {self.read_site} site"
         return f"weak w={self.w} r={self.r}" if self.level == "weak" else self.level
 
     @property
@@ -42,6 +56,8 @@ class Choice:
             return "within bound"
         if self.in_session:
             return "own writes"
+        if self.read_site:
+            return "same site" if self.read_site == "same" else "none"
         if self.level == "strong":
             return "linearizable"
         return "not stale" if self.r + self.w > self.n else "none"
@@ -67,3 +83,9 @@ def session_and_bounded_choices(n: int, bound_s: float) -> list[Choice]:
     """Return the choices in which a read can be served by one node and still has a guarantee."""
     quorum = n // 2 + 1
     return [Choice("weak", 1, 1, n, in_session=True), Choice("strong", quorum, quorum, n, bound_s=bound_s)]
+
+
+def local_choices(replicas_per_site: int) -> list[Choice]:
+    """Return `w=local` and `r=local`, with reads at the site of the write, and at another one."""
+    quorum = replicas_per_site // 2 + 1
+    return [Choice("weak", quorum, quorum, replicas_per_site, read_site=site) for site in ("same", "other")]

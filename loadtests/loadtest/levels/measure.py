@@ -12,7 +12,7 @@ from kvstore.backends.credentials import Credentials
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
 from kvstore.errors import KvstoreError
-from kvstore.loadtest.levels.choices import Choice, choices_for, session_and_bounded_choices
+from kvstore.loadtest.levels.choices import Choice, choices_for, local_choices, session_and_bounded_choices
 from kvstore.loadtest.levels.members import Members
 from kvstore.loadtest.levels.requests import Requests
 from kvstore.loadtest.levels.samples import ChoiceSamples, Samples, breaks_bound, is_violation, percentile
@@ -86,7 +86,7 @@ class Measurement:
         self._members = members
         self._credentials = credentials
         self._prefix = f"{prefix}levels/"
-        self._pairs = list(permutations(members.addresses, 2)) or list(_ring(list(members.addresses)))
+        self._pairs = _pairs_by_read_site(members)
         self._is_stopping = False
 
     async def run(self, progress: Progress) -> None:
@@ -144,7 +144,8 @@ class Measurement:
 
     def _choices(self) -> list[Choice]:
         n, bound_s = self._members.n, self._settings.bound_s
-        return [*choices_for(n), *session_and_bounded_choices(n, bound_s)]
+        local = [choice for choice in local_choices(self._members.replicas_per_site) if self._pairs[choice.read_site]]
+        return [*choices_for(n), *local, *session_and_bounded_choices(n, bound_s)]
 
     async def _replication_ms(self, user: _User) -> float | None:
         """Return the time after which 90% of writes with w=1 are visible at another node, or None if all fail."""
@@ -169,7 +170,8 @@ class Measurement:
             for offset, (choice, delay_ms) in cases:
                 if self._is_stopping or (round_number and time.perf_counter() >= end_s):
                     return
-                yield _Probe(choice, delay_ms, *self._pairs[(round_number + offset) % len(self._pairs)])
+                pairs = self._pairs[choice.read_site]
+                yield _Probe(choice, delay_ms, *pairs[(round_number + offset) % len(pairs)])
 
     async def _send(self, user: _User, probe: _Probe) -> None:
         choice, key = probe.choice, user.take_key(probe)
@@ -223,6 +225,15 @@ class Measurement:
                 return
         samples.reads[probe.delay_ms] += 1
         samples.stale[probe.delay_ms] += is_stale
+
+
+def _pairs_by_read_site(members: Members) -> dict[str | None, list[tuple[str, str]]]:
+    """Return the writing and the reading nodes for each value of Choice.read_site."""
+    pairs = list(permutations(members.addresses, 2)) or list(_ring(list(members.addresses)))
+    sites = members.sites
+    local = [(writer, reader) for writer, reader in pairs if writer in sites and reader in sites]
+    same = [(writer, reader) for writer, reader in local if sites[writer] == sites[reader]]
+    return {None: pairs, "same": same, "other": [pair for pair in local if pair not in same]}
 
 
 def _ring(names: Sequence[str]) -> Iterator[tuple[str, str]]:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -18,8 +18,19 @@ NODES_MAX = 9
 """Each user has a connection to each measured node, so a large cluster is measured at only some of its nodes."""
 
 
+class _Site(msgspec.Struct, frozen=True):
+    name: str
+    replicas: int
+
+
+class _Member(ReportedMember, frozen=True):
+    zone: str = ""
+
+
 class _Overview(Report, frozen=True):
     n: int
+    members: tuple[_Member, ...]
+    sites: tuple[_Site, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -30,6 +41,9 @@ class Members:
     addresses: dict[str, str]
     """The URL of each node at which to measure, by the node's name."""
     unreachable: tuple[str, ...]
+    sites: dict[str, str] = field(default_factory=dict)
+    """The site of each member that is at one of the sites with the most replicas."""
+    replicas_per_site: int = 0
 
 
 async def find_members(addresses: Sequence[str], credentials: Credentials) -> Members:
@@ -58,7 +72,10 @@ async def find_members(addresses: Sequence[str], credentials: Credentials) -> Me
             found |= {member.name: url for (member, url), ok in zip(advertised.items(), checks, strict=True) if ok}
     names = tuple(member.name for member in newest.members)
     unreachable = tuple(name for name in names if name not in found)
-    return Members(newest.n, names, dict(sorted([*found.items()][:NODES_MAX])), unreachable)
+    most = max((site.replicas for site in newest.sites), default=0)
+    largest = [site.name for site in newest.sites if site.replicas == most]
+    sites = {member.name: site for member in newest.members if (site := member.zone.partition("/")[0]) in largest}
+    return Members(newest.n, names, dict(sorted([*found.items()][:NODES_MAX])), unreachable, sites, most)
 
 
 async def _overview(url: str, credentials: Credentials) -> _Overview | KvstoreError:

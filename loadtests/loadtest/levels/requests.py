@@ -15,9 +15,9 @@ class Requests:
     async def put(self, client: AsyncClient, key: str, value: bytes) -> Written:
         choice = self._choice
         if not choice.in_session:
-            return await client.put(key, value, consistency=choice.level, w=choice.w)
+            return await client.put(key, value, consistency=choice.level, w=choice.requested_w)
         session = client.session(self._session_header)
-        written = await session.put(key, value, consistency=choice.level, w=choice.w)
+        written = await session.put(key, value, consistency=choice.level, w=choice.requested_w)
         self._session_header = session.header
         return written
 
@@ -26,4 +26,4 @@ class Requests:
         if choice.bound_s is not None:
             return await client.get(key, max_staleness=choice.bound_s)
         reader = client.session(self._session_header) if choice.in_session else client
-        return await reader.get(key, consistency=choice.level, r=choice.r)
+        return await reader.get(key, consistency=choice.level, r=choice.requested_r)

@@ -127,7 +127,10 @@ def _judge(choices: Sequence[ChoiceResult], is_complete: bool) -> tuple[Verdict,
     if overlapping := ", ".join(choice.name for choice in violated if choice.guarantee in NEVER_STALE):
         return "violated", f"Reads were stale although R + W > N: {overlapping}."
     if violated:
-        return "violated", f"Reads broke their session or bound: {', '.join(choice.name for choice in violated)}."
+        return (
+            "violated",
+            f"Reads broke their guarantee: {', '.join(choice.name for choice in violated)}.",
+        )
     if not is_complete:
         return "inconclusive", "The run was interrupted."
     if failing := ", ".join(choice.name for choice in choices if _fails_often(choice)):

@@ -61,6 +61,8 @@ def is_violation(choice: Choice, written: Written, stale: Value | None) -> bool:
     if choice.level == "strong":
         return True
     overlaps = not write.unreplicated and choice.r + choice.w > max(choice.n, write.n or 0, read.n or 0)
+    if choice.read_site:  # An address can be that of a load balancer, so the receipts decide.
+        overlaps = choice.read_site == "same" and read.site in (None, write.site)
     if not overlaps and not choice.in_session:
         return False
     # If two nodes with different clocks took the writes, the earlier write can have the higher version, and then wins.

@@ -1,4 +1,4 @@
-"""The commands in docs/guides/three-sites.md fail over to a standby cluster and switch back."""
+"""The commands in docs/guides/standby.md fail over to a standby cluster and switch back."""
 
 import os
 import re
@@ -18,7 +18,7 @@ from tests.support.repository import ROOT
 from tests.support.requirements import require_program
 from tests.support.tokens import ROOT_TOKEN
 
-GUIDE = (ROOT / "docs/guides/three-sites.md").read_text("utf-8")
+GUIDE = (ROOT / "docs/guides/standby.md").read_text("utf-8")
 
 
 def commands(heading: str) -> list[str]:

@@ -19,7 +19,7 @@ from opentelemetry.sdk.trace import TracerProvider
 
 import kvstore
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
-from kvstore.tools.verify.faults.links import links_between
+from kvstore.tools.local.links import links_between
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster

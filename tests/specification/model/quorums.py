@@ -27,16 +27,21 @@ class Quorum(NamedTuple):
     needed: int
 
 
-def quorum_of(levels: Levels, level: str | None, count: Count, n: int) -> Quorum:
-    """Return what the receipt of a request must state. Raises Refused if the level or the count is not allowed."""
+def quorum_of(levels: Levels, level: str | None, count: Count, n: int, takes_local: bool = False) -> Quorum:
+    """Return what the receipt of a request must state. Raises Refused if the level or the count is not allowed.
+
+    A cluster without sites is one site, so a local quorum is a majority there.
+    """
     level, majority = level or "strong", n // 2 + 1
     least = majority if level == "strong" else 1
-    needed = {None: least, "one": 1, "quorum": majority, "all": n}.get(count, count)
+    needed = {None: least, "one": 1, "local": majority, "quorum": majority, "all": n}.get(count, count)
     errors = ["QuorumTooSmall"] * (needed < least) + ["QuorumTooLarge"] * (needed > n)
     if level != "strong" and levels is Levels.ONLY_STRONG:
         errors += ["NeedsStrong", "BadRequest"]  # A snapshot and a key with history give the second.
     if level != "strong" and levels is Levels.ANY_WITH_ONE_REPLICA and needed > 1:
         errors.append("NeedsStrong")
+    if count == "local":
+        errors += ["QuorumTooSmall"] * (level == "strong") + ["BadRequest"] * (not takes_local)
     if errors:
         raise Refused(*errors)
     return Quorum("strong", max(needed, majority)) if levels is Levels.RAISED_TO_STRONG else Quorum(level, needed)
@@ -52,3 +57,12 @@ def require_replicas(quorum: Quorum, up: int, n: int) -> None:
 def must_see(r: int, w: int, n: int) -> bool:
     """Return True if a read must show every put or delete that was acknowledged before it, whatever their levels."""
     return r + w > n
+
+
+def must_see_locally(read_site: str, write_site: str) -> bool:
+    """Return True if a read with `r=local` must show the writes with `w=local` that were acknowledged before it."""
+    return read_site == write_site
+
+
+def local_quorum(replicas_at_site: int) -> int:
+    return replicas_at_site // 2 + 1

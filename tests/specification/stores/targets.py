@@ -145,6 +145,8 @@ class Cluster(Target):
     is_cluster = True
     can_cut_off = True
     size = replicas = 3
+    sites: tuple[str, ...] = ()
+    """The site of each node, if the cluster has sites."""
     partitions: int | None = PARTITIONS
     version_lag_s = sizes.VERSION_LAG_S
     wait_s_max = 10.0
@@ -156,7 +158,8 @@ class Cluster(Target):
             environment.replace, "cluster.protocol.prepared", "PREPARED_MS_MAX", 1000 * self.version_lag_s
         )
         base = next(environment.first_ports)
-        members = ",".join(f"n{index}={HOST}:{base + 50 + index}" for index in range(self.size))
+        zones = [f"@{site}/{index}" for index, site in enumerate(self.sites)] or [""] * self.size
+        members = ",".join(f"n{index}={HOST}:{base + 50 + index}{zone}" for index, zone in enumerate(zones))
         self.endpoints = [f"http://{HOST}:{base + index}" for index in range(self.size)]
         self.site_endpoint = self.endpoints[-1]
         self._configs = []
@@ -326,6 +329,11 @@ class Node(Cluster):
 
     can_cut_off = False
     size = replicas = 1
+
+
+class TwoSites(Cluster):
+    size = replicas = 5
+    sites = ("east", "east", "east", "west", "west")
 
 
 class LargeCluster(Cluster):

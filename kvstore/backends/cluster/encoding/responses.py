@@ -73,6 +73,7 @@ def receipt_text(receipt: Receipt) -> str:
         "replicas": f'"{" ".join(receipt.replicas)}"',
         "coordinator": None if receipt.coordinator is None else f'"{receipt.coordinator}"',
         "epoch": receipt.epoch,
+        "site": None if receipt.site is None else f'"{receipt.site}"',
         "age": None if receipt.age is None else f"{receipt.age:.3f}",
         "hinted": 1 if receipt.hinted else None,
         "deferred": 1 if receipt.deferred else None,

@@ -20,6 +20,7 @@ from kvstore.backends.store import CallOptions
 from kvstore.cluster.model.sessions import SessionVersions
 from kvstore.errors import ConditionFailed, KvstoreError
 from kvstore.storage.ballot import parse_version, version_text
+from kvstore.values import Count
 
 _ENCRYPTION_KEY = re.compile("[0-9a-f]{64}")
 
@@ -83,9 +84,8 @@ def following_change(options: CallOptions, key: str) -> CallOptions:
         session = SessionVersions()
         if options.session is not None:  # It has no room for the change, and a strong read satisfies it.
             is_within_majority = options.r in ("one", 1, 2)  # The strong level may refuse these as too small.
-            options = replace(
-                options, consistency="strong", r=None if is_within_majority else options.r, max_staleness_s=None
-            )
+            r: Count | None = "all" if options.r == "local" else None if is_within_majority else options.r
+            options = replace(options, consistency="strong", r=r, max_staleness_s=None)
     session.record_change(key.encode(), parse_version(options.at_least or ""))
     return replace(options, session=session, at_least=None)
 

@@ -322,7 +322,7 @@ class AccessControl:
 
     def _parse_query(self, context: AuthContext, route: ProtectedRoute) -> QueryParams:
         defaults = ANY_DEFAULTS if context.has_consistency_policies else None
-        return route.query_parser.parse(context.query, self._view.topology.n, defaults)
+        return route.query_parser.parse(context.query, self._view.site, defaults)
 
     def _look_up_caller(self, context: AuthContext, header: str) -> Caller:
         if not header:

@@ -18,6 +18,7 @@ from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.history.policies import LossNotAccepted, NeedsMoreMembers, NotInForce, TooManyPolicies
 from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.membership.topology import ChangePhase
+from kvstore.cluster.model.consistency import LOCAL
 from kvstore.cluster.model.consistency_policies import tightens_writes_need
 from kvstore.cluster.model.gaps import Gap
 from kvstore.cluster.model.history import Entry
@@ -41,7 +42,7 @@ from kvstore.server.http.handlers.copies import reject_copy_if_promoted
 from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import register_errors
+from kvstore.server.http.responses.failures import register_errors, require_upgraded_members
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 from kvstore.storage.ballot import version_text
@@ -168,6 +169,8 @@ async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple
                 "be reached. Nothing was changed. Bring all members back, or remove those that are lost."
             )
             raise Problem("quorum-unavailable", detail)
+        if LOCAL in (getattr(change, "r", 0), getattr(change, "w", 0)):
+            require_upgraded_members(context.service.view, "a local quorum in a policy")
         _require_lasting_overlap(context, policies.table, prefix, change)
         need = policies.why_needed(down)
         try:

@@ -20,7 +20,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.operations import ATOMIC, NEVER
 from kvstore.api.rules import validation
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.cluster.model.consistency import BOUNDED, Level, adjusted_quorum_size
+from kvstore.cluster.model.consistency import BOUNDED, LOCAL, Level, Site, adjusted_quorum_size, strong_quorum
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.usage import DEPTH_MAX
@@ -73,8 +73,9 @@ class PolicyDefaults(NamedTuple):
     """The level, `r` and `w` that policies give to a query that names none. See policy_defaults.py."""
 
     level: Level
-    r: int
-    w: int
+    r: int | str
+    w: int | str
+    """A number of replicas, or LOCAL."""
 
 
 ANY_DEFAULTS = PolicyDefaults(Level.WEAK, 1, 1)
@@ -146,8 +147,8 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
 
     def at_strong_level(self, majority: int) -> QueryParams:
         """Return a copy of the parameters with the strong consistency level and quorums of at least a majority."""
-        reads = max(self.reads_needed, majority)
-        writes = max(self.writes_needed, majority)
+        reads = strong_quorum(self.reads_needed, majority)
+        writes = strong_quorum(self.writes_needed, majority)
         return replace(self, level=Level.STRONG, reads_needed=reads, writes_needed=writes, max_staleness_s=None)
 
 
@@ -163,17 +164,17 @@ class QueryParser:
         self.default_level = Level.STRONG if route in _STRONG_BY_DEFAULT else node_level
         self.has_level = "consistency" in self._options
         self._cache: dict[str | tuple[str, PolicyDefaults], QueryParams] = {}
-        self._n = 0
+        self._site: Site | None = None
 
-    def parse(self, query: str, n: int, policy: PolicyDefaults | None = None) -> QueryParams:
-        """Parse a raw query string for a cluster with `n` replicas per key. Raises BadRequest."""
-        if n != self._n:
+    def parse(self, query: str, site: Site, policy: PolicyDefaults | None = None) -> QueryParams:
+        """Parse a raw query string for a node at this site. Raises BadRequest."""
+        if site is not self._site:
             self._cache.clear()
-            self._n = n
+            self._site = site
         cache_key = query if policy is None else (query, policy)
         params = self._cache.get(cache_key)
         if params is None:
-            params = self._parse(query, n, policy)
+            params = self._parse(query, site, policy)
             if len(self._cache) >= CACHED_QUERIES_MAX:
                 self._cache.clear()
             if not params.change_id:  # Every id is new.
@@ -190,7 +191,7 @@ class QueryParser:
         except BadRequest:
             return ""
 
-    def _parse(self, query: str, n: int, policy: PolicyDefaults | None) -> QueryParams:
+    def _parse(self, query: str, site: Site, policy: PolicyDefaults | None) -> QueryParams:
         fields = _split(query)
         for name in fields:
             if name not in self._options:
@@ -217,13 +218,23 @@ class QueryParser:
             raise invalid_parameter("change_id", "a strong request takes an Idempotency-Key instead")
         if values.keys() & _RETRY_PARAMETERS not in (set(), {"change_id"}, {*_RETRY_PARAMETERS}):
             raise invalid_parameter("change_id", "a retry needs all of change_id, retry_after_ms and retry_at")
-        reads, writes = (validation.replicas(name, values.pop(name, None), level, n) for name in ("r", "w"))
+        reads = self._quorum("r", values.pop("r", None), level, site, policy and policy.r)
+        writes = self._quorum("w", values.pop("w", None), level, site, policy and policy.w)
         if policy is not None:
-            reads = reads if "r" in fields else adjusted_quorum_size(level, n, policy.r)
-            writes = writes if "w" in fields else adjusted_quorum_size(level, n, policy.w)
             values |= {"follows_policy": True, "named": frozenset(fields.keys() & {"consistency", "r", "w"})}
         renamed = {_FIELDS.get(name, name.replace("-", "_")): value for name, value in values.items()}
         return QueryParams(level, reads, writes, **_ROUTE_DEFAULTS.get(self._route, {}) | renamed)
+
+    def _quorum(self, name: str, given: int | str | None, level: Level, site: Site, default: int | str | None) -> int:
+        """Return the `r` or `w`. A policy's local quorum becomes a majority for a request that cannot have one."""
+        takes_local = self._route in _LOCAL_QUORUM_ROUTES
+        if given == LOCAL and not takes_local:
+            raise validation.no_local_quorum(name, ROUTE_NOUNS[self._route])
+        if given is None and isinstance(default, int):
+            return adjusted_quorum_size(level, site.n, default)
+        if given is None and default == LOCAL:
+            given = LOCAL if takes_local and level is not Level.STRONG else "quorum"
+        return validation.replicas(name, given, level, site)
 
 
 _FIELDS = {name: option.field for name, option in OPTIONS.items() if option.field}
@@ -235,6 +246,7 @@ _ROUTE_DEFAULTS: dict[str, dict[str, Any]] = {
     "repair": {"timeout_s": TIMEOUT_S_MAX},
 }
 """The default values of QueryParams fields that differ for a route."""
+_LOCAL_QUORUM_ROUTES = ("read", "put", "delete", "batch", "listing", "count")
 _STRONG_BY_DEFAULT = ("txn", *(spec.name for spec in ATOMIC))
 
 

@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency import LOCAL, Level, LocalQuorum, Site
 from kvstore.cluster.model.consistency_policies import (
     ConsistencyPolicies,
     Demand,
     allows_write,
-    replica_count,
+    quorum_for_all,
     replicas_required,
 )
 from kvstore.cluster.model.policies import Policy
@@ -46,7 +46,7 @@ class _Policies(NamedTuple):
 
 
 def policy_defaults(
-    index: ConsistencyPolicies, use: KeyUse, params: QueryParams, node_level: Level, n: int
+    index: ConsistencyPolicies, use: KeyUse, params: QueryParams, node_level: Level, site: Site
 ) -> PolicyDefaults | None:
     """Return the defaults for a request, or None if none of its keys has a consistency setting.
 
@@ -55,30 +55,35 @@ def policy_defaults(
     of = index.policy_of
     found = _Policies(frozenset(map(of, use.reads)), frozenset(map(of, use.writes)), frozenset(map(of, use.changes)))
     level = params.level if "consistency" in params.named else Level.STRONG if use.needs_strong else None
-    w = params.writes_needed if "w" in params.named else 0
-    chosen = _choose(found, level, w, node_level, n)
+    chosen = _choose(found, level, _w_of(params) if "w" in params.named else 0, node_level, site)
     if isinstance(chosen, Policy):
         key = next(key for key in use.changes if of(key) == chosen) if chosen in found.changes else None
         key = next(key for key in use.writes if of(key) == chosen) if key is None else key
-        raise _refusal(index.demand_on(key, "writes_need"), chosen, params, chosen in found.changes, n)
+        raise _refusal(index.demand_on(key, "writes_need"), chosen, params, chosen in found.changes, site.n)
     return chosen
 
 
+def _w_of(params: QueryParams) -> int | str:
+    return LOCAL if isinstance(params.writes_needed, LocalQuorum) else params.writes_needed
+
+
 @lru_cache(1_024)
-def _choose(found: _Policies, level: Level | None, w: int, node_level: Level, n: int) -> PolicyDefaults | Policy | None:
+def _choose(
+    found: _Policies, level: Level | None, w: int | str, node_level: Level, site: Site
+) -> PolicyDefaults | Policy | None:
     """Return the defaults, or the policy that refuses the request. `level` and `w` are None and 0 unless fixed."""
     if not any(policy.has_consistency_settings for policy in found.reads | found.writes):
         return None
-    r = max((replica_count(policy.r, n) for policy in found.reads), default=1)
-    required = max((replicas_required(policy, n) for policy in found.writes), default=1)
-    default_w = max([required, *(replica_count(policy.w, n) for policy in found.writes)])
-    level = level or _default_level(found, w or default_w, node_level)
+    n = site.n
+    r = quorum_for_all([policy.r for policy in found.reads], site)
+    default_w = quorum_for_all([each for policy in found.writes for each in (policy.w, policy.writes_need)], site)
+    chosen = w or default_w
+    needed = chosen if isinstance(chosen, int) else site.quorum(is_write=True)
+    level = level or _default_level(found, needed, node_level)
     for policy in found.writes:
-        is_in_outbox = (
-            policy in found.changes and level is not Level.STRONG
-        )  # Only one node has such a change at first.
-        needed = 1 if is_in_outbox else w or default_w
-        if not allows_write(policy, level, needed, n) or (w and w < replicas_required(policy, n)):
+        is_in_outbox = policy in found.changes and level is not Level.STRONG  # Only one node has it at first.
+        is_allowed = allows_write(policy, level, 1 if is_in_outbox else needed, n)
+        if not is_allowed or (w and needed < replicas_required(policy, n)):
             return policy
     return PolicyDefaults(level, r, default_w)
 
@@ -104,7 +109,7 @@ def _refusal(rule: Demand, policy: Policy, params: QueryParams, is_change: bool,
             policy=name,
         )
     return BadRequest(
-        f"Quorum too small: {rule}, so a write needs {needed} of the {n} replicas, but w is {params.writes_needed}. "
+        f"Quorum too small: {rule}, so a write needs {needed} of the {n} replicas, but w is {_w_of(params)}. "
         f"Nothing was written. Leave out w, or use w={'all' if policy.writes_need == 'all' else 'quorum'}.",
         code="quorum-too-small",
         needed=needed,

@@ -260,25 +260,25 @@ class RequestContext:
         """
         assert self.route is not None
         self.key_use, self._named = use, None
-        parser, n = self.route.query_parser, self.service.view.topology.n
-        named = parser.parse(self.query, n, ANY_DEFAULTS)
+        parser, site = self.route.query_parser, self.service.view.site
+        named = parser.parse(self.query, site, ANY_DEFAULTS)
         index = self.service.view.policies.consistency
         if use.is_listing:
             ranges = listed_ranges(named, self.caller.permissions, named.after.encode())
             use = self.key_use = replace(use, reads=[prefix for keys in ranges for prefix in index.prefixes_in(keys)])
         defaults = None
         if named.max_staleness_s is None:
-            defaults = policy_defaults(index, use, named, parser.default_level, n)
+            defaults = policy_defaults(index, use, named, parser.default_level, site)
         self._named = None if defaults is None else named
         try:
-            self.params = parser.parse(self.query, n, defaults)
+            self.params = parser.parse(self.query, site, defaults)
             self.level = self.params.level
             if self.is_offline:
                 self.reauthenticate()
         except KvstoreError as error:
             if defaults is None or defaults.level is not Level.STRONG or isinstance(error, InvalidToken):
                 raise
-            raise PolicyCauses(index, use, named, parser.default_level, n).explain_level(error) from None
+            raise PolicyCauses(index, use, named, parser.default_level, site.n).explain_level(error) from None
 
     def policy_causes(self) -> PolicyCauses | None:
         """Return the object that names policies in the request's errors, or None if it follows no policy."""
@@ -291,7 +291,7 @@ class RequestContext:
         """Parse the query again, because the policies or the number of replicas may have changed during the upload."""
         assert self.route is not None
         if self.key_use is None:
-            self.params = self.route.query_parser.parse(self.query, self.service.view.topology.n)
+            self.params = self.route.query_parser.parse(self.query, self.service.view.site)
         else:
             self.apply_policies(self.key_use)
 

@@ -165,7 +165,7 @@ class Dispatcher:
             if route.access is not None:
                 self._sample_key(route.access, context.name)
         if self._policies.consistency.prefixes and route.find_key_use is not None:
-            params = route.query_parser.parse(query, self._view.topology.n, ANY_DEFAULTS)
+            params = route.query_parser.parse(query, self._view.site, ANY_DEFAULTS)
             key = context.name if route.parse_name is not None else None
             if (use := route.find_key_use(key, params, request.headers, self._policies.consistency)) is None:
                 context.params = params  # The handler applies the policies once it has the body.
@@ -173,7 +173,7 @@ class Dispatcher:
             context.apply_policies(use)
             params = context.params
         else:
-            params = context.params = route.query_parser.parse(query, self._view.topology.n)
+            params = context.params = route.query_parser.parse(query, self._view.site)
         if admission is not None and admission.in_flight >= SHORT_QUEUE and not renews_key(request.headers):
             self._overload.check_deadline(admission, params)
         if route.query_parser.has_level:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import cached_property
 from typing import NamedTuple
 
-from kvstore.cluster.model.consistency import Level, majority
+from kvstore.cluster.model.consistency import LOCAL, Level, majority
 from kvstore.cluster.model.consistency_policies import ConsistencyPolicies, replica_count
 from kvstore.cluster.model.policy_settings import SettingValue
 from kvstore.errors import KvstoreError
@@ -40,6 +40,12 @@ class PolicyCauses:
         """Name the policy in an error about too few replicas. `operation` is the part of the request that failed."""
         needed = problem.fields.get("needed", 0)
         if problem.code not in _TOO_FEW_REPLICAS or problem.fields.keys() & {"policy", "lost_version"}:
+            return
+        if "site" in problem.fields:
+            for setting in self._all_settings if operation is None else self._settings(operation):
+                if setting.value == LOCAL:
+                    self._name(problem, setting, "the request needs a majority at this site")
+                    break
             return
         if needed <= (majority(self._n) if self._is_strong else 1):
             return

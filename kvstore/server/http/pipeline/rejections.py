@@ -142,7 +142,7 @@ class RejectionSender:
             return ""
         defaults = ANY_DEFAULTS if self._view.policies.consistency.prefixes else None
         try:
-            params = route.query_parser.parse(request.raw_path.partition("?")[2], self._view.topology.n, defaults)
+            params = route.query_parser.parse(request.raw_path.partition("?")[2], self._view.site, defaults)
         except KvstoreError:
             return ""
         return params.level if defaults is None or "consistency" in params.named else ""

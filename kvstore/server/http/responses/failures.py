@@ -14,7 +14,7 @@ from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.outbox import OutboxFull
 from kvstore.errors import Outcome
 from kvstore.server.http.responses.problems import Problem, idempotency_key_reused, overloaded
-from kvstore.server.http.responses.receipts import format_receipt
+from kvstore.server.http.responses.receipts import format_receipt, site_named_by
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.storage.ballot import version_text
 
@@ -85,7 +85,7 @@ def failure_problem(
                 "Nothing was deleted. It is safe to retry." if verb == "deleted" else "It is safe to retry the read."
             )
             detail = f"Timeout: {got} of {_required_replicas(needed)} replied in time. {advice}"
-            problem = Problem("timeout", detail, outcome="none", needed=needed, got=got)
+            problem = Problem("timeout", detail, outcome="none", **_quorum_fields(needed, got))
             problem.if_overloaded = Problem("timeout", f"Overloaded: {TOO_BUSY}. {advice}", **problem.fields)
             return problem
         case requests.Unknown(is_id_forgotten=True):
@@ -116,7 +116,9 @@ def _unavailable_problem(outcome: requests.ReplicasUnavailable, verb: str, no_ch
             f"{replicas} could be reached in time. Nothing was {verb}. "
             "Try another node, or wait until more nodes are up."
         )
-    problem = Problem("quorum-unavailable", f"Quorum unavailable: {detail}", outcome=no_change, needed=needed, got=got)
+    problem = Problem(
+        "quorum-unavailable", f"Quorum unavailable: {detail}", outcome=no_change, **_quorum_fields(needed, got)
+    )
     if not reason:
         problem.if_overloaded = overloaded(f"Overloaded: {TOO_BUSY}. Nothing was {verb}. Try again later.")
         problem.detail_if_unhealthy = f"Quorum unavailable: {replicas} could serve the request. Nothing was {verb}."
@@ -125,10 +127,10 @@ def _unavailable_problem(outcome: requests.ReplicasUnavailable, verb: str, no_ch
 
 def _unknown_problem(outcome: requests.Unknown, verb: str, advice: str) -> Problem:
     detail = f"Outcome unknown: {outcome.got} of {_required_replicas(outcome.needed)} acknowledged the write. {advice}"
-    fields: dict[str, Any] = {}
+    fields = _quorum_fields(outcome.needed, outcome.got)
     if verb == "written":  # The client can compare this version with the key's to see if the write was applied.
         fields["version"] = None if outcome.version is None else version_text(outcome.version)
-    problem = Problem("outcome-unknown", detail, outcome="unknown", needed=outcome.needed, got=outcome.got, **fields)
+    problem = Problem("outcome-unknown", detail, outcome="unknown", **fields)
     problem.if_overloaded = Problem(problem.code, f"Outcome unknown: {TOO_BUSY}. {advice}", **problem.fields)
     return problem
 
@@ -175,13 +177,18 @@ def version_lost_problem(
     """
     error = version_lost_error(request.at_least)
     code = error.code if has_session or outcome.is_before_restore else "quorum-unavailable"
-    problem = Problem(code, error.detail, outcome="none", needed=outcome.needed, got=outcome.got, **error.fields)
+    problem = Problem(code, error.detail, outcome="none", needed=int(outcome.needed), got=outcome.got, **error.fields)
     problem.receipt_header = format_receipt(view, request.level, request.needed, outcome.got, outcome.replicas)
     return problem
 
 
 def _required_replicas(count: int) -> str:
-    return "1 required replica" if count == 1 else f"{count} required replicas"
+    place = f" for the site {site}" if (site := site_named_by(count)) else ""
+    return ("1 required replica" if count == 1 else f"{count} required replicas") + place
+
+
+def _quorum_fields(needed: int, got: int) -> dict[str, Any]:
+    return {"needed": int(needed), "got": got} | ({"site": site} if (site := site_named_by(needed)) else {})
 
 
 def require_upgraded_members(view: ClusterView, feature: str) -> None:

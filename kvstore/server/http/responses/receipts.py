@@ -4,12 +4,15 @@ The value is an RFC 9651 dictionary:
 
     consistency=strong, n=3, needed=2, acks=2, replicas="n1 n3", coordinator="n1", epoch=4
 
-Node names contain only a-z, 0-9, '.' and '-', so nothing in the header needs escaping.
+A request with a local quorum also gets the field `site`.
+
+The names of nodes and sites contain only a-z, 0-9, '.' and '-', so nothing in the header needs escaping.
 """
 
 from collections.abc import Iterable, Sequence
 from math import ceil
 
+from kvstore.cluster.model.consistency import LocalQuorum
 from kvstore.cluster.model.requests import DELIVERY_FLAGS, WriteOk
 from kvstore.server.member.cluster_view import ClusterView
 
@@ -20,10 +23,20 @@ ESTIMATE = ", estimate=1"
 def format_receipt(view: ClusterView, level: str, needed: int, acks: int, replicas: Sequence[str]) -> str:
     """Return the KV-Receipt header for a request that got `acks` of `needed` acknowledgements from `replicas`."""
     topology = view.topology
-    return (
+    receipt = (
         f'consistency={level}, n={topology.n}, needed={needed}, acks={acks}, replicas="{" ".join(replicas)}", '
         f'coordinator="{view.node_name}", epoch={topology.epoch}'
     )
+    return receipt + site_field(needed) if type(needed) is LocalQuorum else receipt
+
+
+def site_named_by(needed: int | None) -> str:
+    """Return the site of a local quorum, or "" for any other quorum and in a cluster without sites."""
+    return needed.site.name if isinstance(needed, LocalQuorum) else ""
+
+
+def site_field(needed: int | None) -> str:
+    return f', site="{site}"' if (site := site_named_by(needed)) else ""
 
 
 def rejection_receipt(view: ClusterView, level: str) -> str:
@@ -35,7 +48,7 @@ def rejection_receipt(view: ClusterView, level: str) -> str:
 def batch_receipt(view: ClusterView, level: str, needed: int | None) -> str:
     """Return the KV-Receipt header of a batch. It omits acknowledgements, because each operation reports its own."""
     needed_field = "" if needed is None else f"needed={needed}, "
-    return f"consistency={level}, n={view.topology.n}, {needed_field}{_coordinator_fields(view)}"
+    return f"consistency={level}, n={view.topology.n}, {needed_field}{_coordinator_fields(view)}{site_field(needed)}"
 
 
 def _coordinator_fields(view: ClusterView) -> str:

@@ -2,7 +2,8 @@
 
 A read must *reflect* a write if that write was acknowledged before the read began and their quorums overlap. The read
 may then return that write or any newer one. Versions decide which write is newer, so the check needs no clocks. Each
-key must be absent at the start, and must never get the same value twice.
+key must be absent at the start, and must never get the same value twice. Two local quorums overlap if they have
+the same `site`.
 
 A value is dated by the write that stored it, so a `touch` does not make an old value new. An absent key has no version,
 and needs a delete or a value with a TTL that is new enough. A count must lie between the number of keys that cannot be
@@ -70,7 +71,7 @@ def _check_read(read: Operation, key: _Key) -> Iterator[Finding]:
         kind = "delete" if write.argument is None else f"put of {describe_value(write.argument)}"
         message = (
             f"A {_describe_quorum(read, 'read')} of {read.key!r} returned {describe_value(read.result)}, which is "
-            f"older than the {write.extra['level']} {kind} that was acknowledged with w={write.extra['w']}."
+            f"older than the {write.extra['level']} {kind} that was acknowledged with {_count_of(write, 'w')}."
         )
         yield Finding(NAME, read.key, message, sort_by_invocation([*sources[-1:], *missed, read]))
 
@@ -90,7 +91,12 @@ def _check_count(count: Operation, keys: Mapping[str, _Key]) -> Iterator[Finding
 
 
 def _describe_quorum(read: Operation, noun: str) -> str:
-    return f"{noun} ({read.extra['level']}, r={read.extra['r']}, n={read.extra['n']})"
+    return f"{noun} ({read.extra['level']}, {_count_of(read, 'r')}, n={read.extra['n']})"
+
+
+def _count_of(operation: Operation, name: str) -> str:
+    fields = operation.extra
+    return f"{name}=local at {fields['site']}" if "site" in fields else f"{name}={fields[name]}"
 
 
 class _Key:
@@ -145,6 +151,8 @@ class _Key:
         n = max(write.extra["n"], later.extra.get("n", 0))
         # Each node that was wiped or replaced since the write lowers its W by one.
         lost = {loss.key for loss in self._losses if not _precedes(loss, write) and not _precedes(later, loss)}
+        if "site" in write.extra and write.extra["site"] == later.extra.get("site") and not lost:
+            return True
         return bool(later.extra.get("r", majority(n)) + write.extra["w"] - len(lost) > n)
 
     def _is_older(self, source: Operation, write: Operation, read: Operation) -> bool:

@@ -18,8 +18,8 @@ from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.errors import KvstoreError
 from kvstore.storage.disk_faults import DiskControl
 from kvstore.tools.local.cluster import ClusterFailed, LocalCluster, free_layout, plain_environment
+from kvstore.tools.local.links import LinkProxies, ProxyAddresses, proxy_addresses
 from kvstore.tools.local.node_process import NodePlan
-from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses, proxy_addresses
 from kvstore.tools.verify.faults.small_disk import SmallDisk
 
 STOP_WITHIN_S = 15.0
@@ -45,14 +45,20 @@ class FaultyCluster(LocalCluster):
         rng: random.Random,
         small_disk: SmallDisk | None = None,
         root: Credentials = NO_CREDENTIALS,
+        sites: Mapping[str, int] | None = None,
     ) -> None:
         """Reserve ports and prepare the nodes without starting them. Raise ClusterFailed if no ports are free.
 
         `rng` drives the random link faults. `small_disk`, if given, is the data directory of the last permanent node.
         If `root` has a token file, the nodes require access tokens and use that file as their root token.
+        `sites` divides the permanent nodes. The extra nodes then belong to the first site.
         """
         layout, self._claim = free_layout(nodes + SPARE_NODES)
         layout = replace(layout, joiners=SPARE_NODES)
+        if sites:
+            founded = layout.with_sites(sites)
+            layout = replace(founded, nodes=layout.nodes, zones=(*founded.zones, *founded.zones[:1] * SPARE_NODES))
+        self.sites = layout.sites()
         self.spares = layout.names()[nodes:]
         """The names of the extra nodes that join and leave to test membership changes. They are started on demand."""
         self.joined: set[str] = set()
@@ -87,7 +93,7 @@ class FaultyCluster(LocalCluster):
         The node listens behind a proxy, and its clock and the speed of its disk are adjustable. If its data directory
         is on the small file system that the disk-full fault fills, it also runs in that file system's namespace.
         """
-        command = [*plan.command, "--peer-listen", str(addresses.listen)]
+        command = [*addresses.behind_proxy(plan).command]
         if self.small_disk is not None and self.small_disk.directory == plan.directory:
             command = self.small_disk.wrap_command(command)
         clock = {TEST_CLOCK: str(self._clock_file(plan.name))}

@@ -1,9 +1,9 @@
-"""Network faults between nodes: partitions, delays, packet loss, duplication and reordering (see links.py)."""
+"""Network faults between nodes: partitions, delays, packet loss, duplication and reordering (see local/links.py)."""
 
 from collections.abc import Mapping, Sequence
 
+from kvstore.tools.local.links import NORMAL, links_between
 from kvstore.tools.verify.faults.fault import Fault
-from kvstore.tools.verify.faults.links import NORMAL, links_between
 
 
 class _PartitionFault(Fault):
@@ -40,12 +40,15 @@ class IsolateFault(_PartitionFault):
 
 
 class HalvesFault(_PartitionFault):
-    """Partitions the cluster into two groups of nearly equal size."""
+    """Partitions the cluster into two groups of nearly equal size, or cuts off one site if it has sites."""
 
     name = "halves"
 
     def plan(self) -> str:
         small, large = _split_in_half(self._rng.sample(self._cluster.names, len(self._cluster.names)))
+        if len({*(sites := self._cluster.sites).values()}) > 1:
+            site = [name for name in self._cluster.names if sites[name] == sites[small[0]]]
+            small, large = sorted((site, self._cluster.others(*site)), key=len)
         self.victims = tuple(small)
         return self._plan_partition(small, large)
 

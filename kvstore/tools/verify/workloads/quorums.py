@@ -3,12 +3,15 @@
 Each step changes a key, and at once reads it through random nodes, because a write usually reaches all replicas within
 milliseconds. Every request has a random level and a random `r` or `w`, except that one read of each step has the
 smallest `r` that must show the change. Some steps repeat their write with `w=all`, as a replay or as a prefix delete.
+In a cluster with sites, other steps write with `w=local`, and read with `r=local` at the same site.
 """
 
 import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, partial
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from kvstore.client.async_client import AsyncClient
@@ -33,8 +36,11 @@ PREFIX_DELETE_SHARE = 0.2
 
 The other groups get none, because a prefix delete has no version and so excuses the absence of later weak puts.
 """
+LOCAL_SHARE = 0.4
+"""The fraction of steps that use local quorums, in a cluster with sites."""
 REPLAY_SHARE = 0.2
 """The fraction of writes that are replayed with `w=all`. It is low, because they wait in vain while a node is down."""
+SITE_PROBES = 5
 TTL_SHARE = 0.1
 """The fraction of puts that have a TTL. It is low, because such a put excuses an absent key."""
 TTL_S = 0.3
@@ -49,10 +55,14 @@ class _Quorum(NamedTuple):
     level: Consistency
     requested: Count | None
     n: int
+    site: str = ""
+    """The site of a local quorum."""
 
     def fields(self, name: str, n: int = 0) -> dict[str, Any]:
         """Return the fields for the history. If a receipt has another `n`, assume the lower quorum and the higher N."""
         lower, higher = sorted((self.n, n or self.n))
+        if self.site:
+            return {"level": self.level, name: 1, "n": higher, "site": self.site}
         return {"level": self.level, name: quorum_size(Level(self.level), lower, self.requested), "n": higher}
 
     def smallest_overlap(self, level: Consistency) -> _Quorum:
@@ -70,14 +80,35 @@ class QuorumWorkload(RotatingKeyWorkload):
     picks_node = True
     _n = 1
     """The number of replicas in the latest receipt."""
+    _sites: Mapping[str, str] = MappingProxyType({})
+    """The site of each address that has local quorums."""
 
     async def set_up(self, worker: WorkloadClient) -> str | None:
-        """Learn N from a first write."""
+        """Learn N from a first write, and the sites from local ones. An address may be that of a load balancer."""
         await self._write(worker, _keys_of(self.next_key())[0], _Quorum("strong", None, self._n))
+        sites = {}
+        for address, client in self._members.clients.items():
+            with suppress(KvstoreError):
+                put = partial(client.put, f"{self._prefix}{self.name}/site", "", consistency="weak", w="local")
+                receipts = [(await put()).receipt or Receipt() for _ in range(SITE_PROBES)]
+                if receipts[0].site and len({receipt.coordinator for receipt in receipts}) == 1:
+                    sites[address] = receipts[0].site
+        self._sites = sites
         return None
+
+    async def _local_step(self, worker: WorkloadClient) -> None:
+        rng, group = worker.rng, self.next_key()
+        site, key = rng.choice([*self._sites.values()]), rng.choice(_keys_of(group))
+        here = [address for address in self._sites if self._sites[address] == site]
+        write, *reads = (_Quorum(rng.choice(("weak", "eventual")), "local", self._n, site) for _ in range(3))
+        await self._write(self._at_random_node(worker, here), key, write)
+        await asyncio.gather(*(self._read(self._at_random_node(worker, here), group, key, each) for each in reads))
 
     async def step(self, worker: WorkloadClient) -> None:
         rng = worker.rng
+        if self._sites and rng.random() < LOCAL_SHARE:
+            await self._local_step(worker)
+            return
         allows_prefix_delete = self._steps // self.steps_per_key % 2 == 1
         group = self.next_key()
         key = rng.choice(_keys_of(group))
@@ -100,11 +131,11 @@ class QuorumWorkload(RotatingKeyWorkload):
         quorum = _Quorum("strong", None, self._n)
         return await _record_reads(worker, _keys_of(key), quorum, "listing", partial(_list, worker.client, key, quorum))
 
-    def _at_random_node(self, worker: WorkloadClient) -> WorkloadClient:
+    def _at_random_node(self, worker: WorkloadClient, addresses: Sequence[str] = ()) -> WorkloadClient:
         """Return a worker for one of the permanent nodes. A replaced node may serve old data when it comes back."""
         pinned = worker.fork()
-        address, pinned.client = worker.rng.choice(list(self._members.clients.items()))
-        pinned.node = self._members.name_of(address)
+        address = worker.rng.choice(addresses or list(self._members.clients))
+        pinned.client, pinned.node = self._members.clients[address], self._members.name_of(address)
         return pinned
 
     def _draw_quorum(self, worker: WorkloadClient, levels: Sequence[Consistency] = LEVELS) -> _Quorum:
@@ -122,7 +153,7 @@ class QuorumWorkload(RotatingKeyWorkload):
         via = rng.choice(("key", "key", "batch", "txn" if quorum.level == "strong" else "key"))
         # An idempotency key would raise a single weak write to the strong level.
         may_replay = (via == "batch" or quorum.level == "strong") and quorum.fields("w")["w"] < quorum.n
-        idempotency_key = str(uuid.uuid4()) if may_replay and rng.random() < REPLAY_SHARE else None
+        idempotency_key = str(uuid.uuid4()) if may_replay and not quorum.site and rng.random() < REPLAY_SHARE else None
 
         async def write(w: Count | None) -> Any:
             options: dict[str, Any] = {"w": w, "idempotency_key": idempotency_key}

@@ -21,19 +21,20 @@ from tests.specification.rules.http.base import json_request
 from tests.specification.rules.operations import for_client
 from tests.specification.rules.outages import DETECTION_S
 from tests.specification.rules.quorums.calls import CALLS, RANGE_METHODS, Attempt, Call
+from tests.specification.rules.quorums.local import LocalQuorumChecks
 from tests.specification.rules.quorums.overlap import OverlapChecks
 from tests.specification.rules.quorums.repeats import REPEATS, RepeatChecks
 from tests.specification.rules.quorums.senders import Result, Senders
 from tests.specification.stores.targets import Target
 
 LEVELS = (None, "strong", "weak", "eventual")
-COUNTS = (None, 1, 2, 3, 4, "one", "quorum", "all")
+COUNTS = (None, 1, 2, 3, 4, "one", "local", "quorum", "all")
 POLICIES = {"history": {"keep_versions": 5}, "a quota": {"keys_max": 10_000}}
 EXIT_CODES = {400: 2, 503: 5}
 BATCH_OPERATIONS_MAX = 1_000
 
 
-class QuorumRules(Senders, OverlapChecks, RepeatChecks):
+class QuorumRules(Senders, OverlapChecks, LocalQuorumChecks, RepeatChecks):
     steps_per_example = 1
 
     def __init__(self, target: type[Target], seed: int) -> None:
@@ -41,6 +42,7 @@ class QuorumRules(Senders, OverlapChecks, RepeatChecks):
         self._calls = CALLS[seed % QUORUM_EXAMPLES :: QUORUM_EXAMPLES]
         self._repeats = REPEATS[seed % QUORUM_EXAMPLES :: QUORUM_EXAMPLES]
         self._numbers = count()
+        self._has_sites = seed % QUORUM_EXAMPLES == 0
 
     def begin(self) -> None:
         super().begin()
@@ -53,6 +55,8 @@ class QuorumRules(Senders, OverlapChecks, RepeatChecks):
         A second could leave the key with a majority, but not the records that the call needs in other partitions.
         """
         home = self.subject
+        if self._has_sites:
+            self.check_local_quorums()
         with closing(type(self.store)(self.environment)) as store:
             self.subject = self.new_subject(store)
             self.check_overlapping_reads()
@@ -116,7 +120,7 @@ class QuorumRules(Senders, OverlapChecks, RepeatChecks):
         up = n - len(stopped) if reads_range else self.store.replicas_up(attempt.operations[0].key, stopped)
 
         def predict() -> Quorum:
-            quorum = quorum_of(call.levels, attempt.level, attempt.count, n)
+            quorum = quorum_of(call.levels, attempt.level, attempt.count, n, call.takes_local)
             require_replicas(quorum, up, n)
             return quorum
 

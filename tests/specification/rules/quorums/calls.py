@@ -47,6 +47,11 @@ class Call:
         return "w" if self.operation.writes and self.feature != "r" else "r"
 
     @property
+    def takes_local(self) -> bool:
+        is_on_values = self.operation in (GET, PUT, DELETE) and self.method not in ("delete_prefix", "txn")
+        return is_on_values and self.feature != "an idempotency key"
+
+    @property
     def levels(self) -> Levels:
         is_guarded = self.feature in ("a condition", "a fence", "keep_ttl", "history", "a snapshot")
         if is_guarded or self.method in ("touch", "getset", "txn"):

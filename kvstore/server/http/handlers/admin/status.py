@@ -12,6 +12,7 @@ from aiohttp import hdrs
 from msgspec import to_builtins
 from msgspec.structs import asdict
 
+from kvstore.cluster.model.sites import describe_tolerance
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_PROTOCOL
 from kvstore.process.redaction import redact_key
 from kvstore.server.auth.visibility import series_filter
@@ -95,6 +96,7 @@ async def overview(context: RequestContext) -> Response:
 def describe_cluster(service: HttpService) -> dict[str, Any]:
     """Return the members and the partition placement as this node knows them."""
     view = service.view
+    sites = judge(view).sites() if view.topology.sites else []
     return {
         "cluster_name": view.cluster_name,
         "cluster_id": view.topology.cluster_id,
@@ -104,6 +106,8 @@ def describe_cluster(service: HttpService) -> dict[str, Any]:
         "partitions": view.topology.partitions,
         "protocol": LATEST_PROTOCOL if view.gate.is_open else PREVIOUS_PROTOCOL,
         "members": list(view.members),
+        "sites": to_builtins(sites),
+        "site_tolerance": describe_tolerance(sites) if sites else None,
         "broken_links": view.broken_links,
         "candidates": [
             {"name": node.name, "peer": node.peer, "zone": node.zone} for node in service.cluster.admin.candidates()

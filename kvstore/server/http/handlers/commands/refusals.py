@@ -47,6 +47,9 @@ def problem_of(context: RequestContext, refusal: Refused | RetryRefused) -> Kvst
             )
             error.fields = {**error.fields, **(_weak_defaults(context) if reason is Reason.WEAK_WRITE else {})}
             return error
+        case Reason.LOCAL_WRITE, _:
+            cause = "an Idempotency-Key needs a majority of all replicas, so it cannot be used with a local quorum"
+            return invalid_parameter("w", f"{cause}; leave out the key, or choose consistency=strong without w")
         case Reason.OTHER_REQUEST, (fingerprint, stored):
             if (error := mismatch_error(fingerprint, stored)).outcome == "unknown":
                 return Problem(error.code, error.detail, outcome="unknown")

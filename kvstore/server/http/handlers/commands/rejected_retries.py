@@ -53,7 +53,7 @@ def replaying(look_up: Lookup) -> Callable[[RequestContext, KvstoreError], Await
             query.append(f"w={needed}")
         try:
             context.params = parameters.parse(
-                "&".join(query + ["consistency=strong"] * parameters.has_level), topology.n
+                "&".join(query + ["consistency=strong"] * parameters.has_level), context.service.view.site
             )
         except KvstoreError:
             raise rejection from None

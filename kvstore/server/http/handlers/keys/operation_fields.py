@@ -10,7 +10,7 @@ from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.operations import OPERATIONS, Operands, OperationSpec
 from kvstore.api.rules import validation
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency import Level, LocalQuorum
 from kvstore.cluster.model.operations import Action, AddAction, AtomicOperation
 from kvstore.cluster.model.requests import ALWAYS, IF_ABSENT, Condition, FencingToken
 from kvstore.server.http.access.authorization import permissions_of
@@ -52,7 +52,11 @@ def check_weak_change(action: Action | None, params: QueryParams) -> None:
     """Raise NeedsStrong if an increment or append has an option that does not work at the request's level."""
     if type(action) is AddAction and (action.minimum or action.maximum):
         validation.require_strong("counter with min or max", params.level, "written")
-    if params.writes_needed > 1 and ("w" in params.named or not params.follows_policy):  # A default `w` does not apply.
+    if "w" not in params.named and params.follows_policy:  # A default `w` does not apply.
+        return
+    if type(params.writes_needed) is LocalQuorum:
+        raise validation.no_local_quorum("w", "an increment or append")
+    if params.writes_needed > 1:
         validation.require_strong("change with w above 1", params.level, "written")
 
 

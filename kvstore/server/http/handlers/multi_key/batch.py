@@ -38,7 +38,7 @@ from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.receipts import batch_receipt, flag_fields, proven_age_field
+from kvstore.server.http.responses.receipts import batch_receipt, flag_fields, proven_age_field, site_field
 from kvstore.server.http.responses.response import Response, json_response
 from kvstore.server.stats.key_sample import KEY_READ, KEY_WRITE
 
@@ -108,7 +108,10 @@ async def post_batch(context: RequestContext) -> Response:
     await explained(context, run_batch(service.cluster.pipeline, batch, len(operations), _uses(operations), run))
     params, results = context.params, run.results
     is_bounded = params.max_staleness_s is not None
-    receipt = batch_receipt(service.view, BOUNDED if is_bounded else params.level, _replicas_needed(operations, params))
+    needed = _replicas_needed(operations, params)
+    receipt = batch_receipt(service.view, BOUNDED if is_bounded else params.level, needed)
+    if not site_field(needed):
+        receipt += site_field(params.reads_needed) or site_field(params.writes_needed)
     if is_bounded:
         receipt += proven_age_field(run.highest_age_s)
     if params.level is not Level.STRONG:  # Each result has the flags of its own write.

@@ -3,7 +3,7 @@
 import { checkbox, field, form, h, input, note } from "./dom.js";
 import { Session } from "./level-requests.js";
 
-const NAMED_COUNTS = ["one", "quorum", "all"];
+const NAMED_COUNTS = ["one", "local", "quorum", "all"];
 
 /** Return the form as `view`, and functions that read it. The node validates the values. */
 export function levelOptions() {
@@ -22,7 +22,7 @@ export function levelOptions() {
   );
   fields.className = "level-options";
   const help = note(
-    "R and W are how many replicas a read and a write wait for: a number, one, quorum or all. " +
+    "R and W are how many replicas a read and a write wait for: a number, one, local, quorum or all. " +
       "A read in a session returns nothing older than what the session has written or read.",
   );
 

@@ -51,8 +51,17 @@ export function timeBars(times) {
 const release = (figures) =>
   figures?.version && note(h("small", {}, `version ${figures.version}, up for ${duration(figures.uptime_s)}`));
 
+function describeSite({ replicas, members, available, has_local_quorum: hasQuorum, can_be_lost: canBeLost }) {
+  return p(
+    `${count(replicas, "replica")} of every key, and ${available} of ${count(members, "node")} available. `,
+    replicas > 0 && (hasQuorum ? badge("good", "local quorum") : badge("bad", "no local quorum")),
+    " ",
+    available > 0 && (canBeLost ? badge("good", "can be lost") : badge("warn", "needed for strong requests")),
+  );
+}
+
 export async function memberTable() {
-  const { members, node, n, convergence } = await fetchCluster();
+  const { members, node, n, convergence, sites = [], site_tolerance: tolerance } = await fetchCluster();
   const timesOf = ({ name, figures }) => {
     const trips = members.flatMap((other) => other.figures?.round_trips[name]?.now_ms ?? []);
     return figures ? [figures.commit?.now_ms, trips.length ? Math.min(...trips) : null] : [null, null];
@@ -71,8 +80,13 @@ export async function memberTable() {
     ];
   };
   const columns = ["Node", "Health", "Requests/s", "Disk commit", "Round trip", "Stalled", "Data", "Disk free"];
+  const siteTable = (site) => [
+    h("h3", {}, `Site ${site.name}`),
+    describeSite(site),
+    table(columns, members.filter(({ zone }) => zone.startsWith(`${site.name}/`)).map(row)),
+  ];
   return [
-    table(columns, members.map(row)),
+    sites.length ? [sites.map(siteTable), p(tolerance)] : table(columns, members.map(row)),
     note(`Each key is stored on ${count(n, "node")}. Round trips are measured from the nearest other member.`),
     convergence.hints > 0 && p(`${node} stores ${count(convergence.hints, "hint")} for unreachable replicas.`),
   ];

@@ -12,7 +12,7 @@ from kvstore.cluster.link.frames import RequestFrame, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, NodeIdentity, encode_handshake
 from kvstore.cluster.model.changes import ReadBack
 from kvstore.cluster.protocol.messages.replication import Forward, Prepare, ReadRecord
-from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses, duplicable_part
+from kvstore.tools.local.links import LinkProxies, ProxyAddresses, duplicable_part
 from tests.support.ports import PortBlock
 
 WAIT_S = 5.0

@@ -6,11 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency import Level, Site
 from kvstore.errors import KvstoreError
 from kvstore.server.http.parsing import parameters
 from kvstore.server.http.parsing.parameters import QueryParams, query_parsers
 
+SITE = Site("", 3, 3)
 PARSERS = query_parsers(Level.STRONG)
 
 
@@ -32,7 +33,7 @@ PARSERS = query_parsers(Level.STRONG)
     ],
 )
 def test_read_query_sets_level_quorum_and_timeout(query: str, expected: tuple[Level, int, float]) -> None:
-    params = PARSERS["read"].parse(query, 3)
+    params = PARSERS["read"].parse(query, SITE)
     assert (params.level, params.reads_needed, params.timeout_s) == expected
 
 
@@ -81,17 +82,17 @@ def test_read_query_sets_level_quorum_and_timeout(query: str, expected: tuple[Le
 )
 def test_invalid_read_query_is_rejected_and_names_the_parameter(query: str, parameter: str) -> None:
     with pytest.raises(KvstoreError) as caught:
-        PARSERS["read"].parse(query, 3)
+        PARSERS["read"].parse(query, SITE)
     assert (caught.value.code, caught.value.fields["parameter"]) == ("bad-parameter", parameter)
 
 
 def test_unknown_parameter_error_lists_the_accepted_parameters() -> None:
     with pytest.raises(KvstoreError, match="consistency, w, timeout"):
-        PARSERS["put"].parse("r=2", 3)
+        PARSERS["put"].parse("r=2", SITE)
     with pytest.raises(
         KvstoreError, match="a delete does not accept this parameter; it accepts: consistency, w, timeout"
     ):
-        PARSERS["delete"].parse("ttl=2s", 3)
+        PARSERS["delete"].parse("ttl=2s", SITE)
 
 
 @pytest.mark.parametrize(
@@ -108,7 +109,7 @@ def test_unknown_parameter_error_lists_the_accepted_parameters() -> None:
     ],
 )
 def test_ttl_is_converted_to_milliseconds(text: str, ttl_ms: int) -> None:
-    assert PARSERS["put"].parse(f"w=3&ttl={text}&timeout=1s", 3) == QueryParams(Level.STRONG, 2, 3, 1.0, ttl_ms)
+    assert PARSERS["put"].parse(f"w=3&ttl={text}&timeout=1s", SITE) == QueryParams(Level.STRONG, 2, 3, 1.0, ttl_ms)
 
 
 @pytest.mark.parametrize(
@@ -118,17 +119,17 @@ def test_ttl_is_converted_to_milliseconds(text: str, ttl_ms: int) -> None:
 )  # fmt: skip
 def test_invalid_ttl_is_rejected(text: str) -> None:
     with pytest.raises(KvstoreError) as caught:
-        PARSERS["put"].parse(f"ttl={text}", 3)
+        PARSERS["put"].parse(f"ttl={text}", SITE)
     assert (caught.value.code, caught.value.fields["parameter"]) == ("bad-parameter", "ttl")
 
 
 def test_invalid_ttl_error_states_the_limits() -> None:
     with pytest.raises(KvstoreError, match="100ms to 3650d"):
-        PARSERS["put"].parse("ttl=1ms", 3)
+        PARSERS["put"].parse("ttl=1ms", SITE)
 
 
 def test_default_ttl_is_no_expiry() -> None:
-    assert PARSERS["put"].parse("", 3).ttl_ms == 0
+    assert PARSERS["put"].parse("", SITE).ttl_ms == 0
 
 
 @pytest.mark.parametrize("n", range(1, 6))
@@ -136,10 +137,10 @@ def test_default_ttl_is_no_expiry() -> None:
 def test_strong_write_quorum_must_be_between_a_majority_and_n(n: int, count: int) -> None:
     query = f"w={count}"
     if n // 2 + 1 <= count <= n:
-        assert PARSERS["put"].parse(query, n).writes_needed == count
+        assert PARSERS["put"].parse(query, Site("", n, n)).writes_needed == count
         return
     with pytest.raises(KvstoreError) as caught:
-        PARSERS["put"].parse(query, n)
+        PARSERS["put"].parse(query, Site("", n, n))
     assert caught.value.code == ("quorum-too-large" if count > n else "quorum-too-small")
     assert caught.value.fields["needed"] == n // 2 + 1
 
@@ -149,20 +150,20 @@ def test_quorum_error_reports_the_minimum_of_the_consistency_level(query: str) -
     needed = {}
     for level in Level:
         with pytest.raises(KvstoreError) as caught:
-            PARSERS["read"].parse(f"consistency={level}&{query}", 3)
+            PARSERS["read"].parse(f"consistency={level}&{query}", SITE)
         needed[level] = caught.value.fields["needed"]
     assert needed == {Level.STRONG: 2, Level.WEAK: 1, Level.EVENTUAL: 1}
 
 
 def test_cached_query_is_parsed_again_when_the_replication_factor_changes() -> None:
-    assert [PARSERS["read"].parse("r=all", n).reads_needed for n in (3, 5, 3)] == [3, 5, 3]
+    assert [PARSERS["read"].parse("r=all", Site("", n, n)).reads_needed for n in (3, 5, SITE)] == [3, 5, 3]
 
 
 def test_query_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parameters, "CACHED_QUERIES_MAX", 10)
     reads = query_parsers(Level.WEAK)["read"]
     for ms in range(1, 100):
-        assert reads.parse(f"timeout={ms}ms", 3).timeout_s == ms / 1000
+        assert reads.parse(f"timeout={ms}ms", SITE).timeout_s == ms / 1000
         assert len(reads._cache) <= 10
 
 
@@ -178,10 +179,10 @@ def test_arbitrary_query_raises_only_kvstore_errors(query: str) -> None:
         PARSERS["none"],
     ):
         with suppress(KvstoreError):
-            parser.parse(query, 3)
+            parser.parse(query, SITE)
         parser.requested_level(query)
 
 
 def test_listing_parameters_are_form_decoded() -> None:
-    params = PARSERS["listing"].parse("prefix=a+b%2Bc&after=%F0%9F%98%80&limit=1000&values=false", 3)
+    params = PARSERS["listing"].parse("prefix=a+b%2Bc&after=%F0%9F%98%80&limit=1000&values=false", SITE)
     assert (params.prefix, params.after, params.limit, params.values) == ("a b+c", "\U0001f600", 1000, False)

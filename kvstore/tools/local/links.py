@@ -30,6 +30,7 @@ from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.replication import Accept, Prepare, ReadRecord
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.tools.local.cluster import HOST, PROXIED_PORT_OFFSET, Layout
+from kvstore.tools.local.node_process import NodePlan
 
 HANDSHAKE_FRAMES = 2
 """The number of handshake frames in each direction of a connection. They are never duplicated or reordered."""
@@ -81,6 +82,9 @@ class ProxyAddresses:
 
     peer: HostPort
     listen: HostPort
+
+    def behind_proxy(self, plan: NodePlan) -> NodePlan:
+        return replace(plan, command=[*plan.command, "--peer-listen", str(self.listen)])
 
 
 def proxy_addresses(layout: Layout, reserved: Layout | None = None) -> dict[str, ProxyAddresses]:
@@ -220,8 +224,13 @@ class _Direction:
             group.create_task(self._send_due_frames())
             if first is not None:
                 await self._push(self._now_s(), first)
-            while True:
-                await self._receive(await _read_frame(self._reader), is_request=first is not None)
+            try:
+                while True:
+                    await self._receive(await _read_frame(self._reader), is_request=first is not None)
+            except EOFError:  # The end of the stream must not overtake the delayed frames.
+                if not self._queue.empty():
+                    await asyncio.sleep(self._last_due_s - self._now_s() + POLL_EVERY_S)
+                raise
 
     async def _receive(self, frame: bytes, is_request: bool) -> None:
         """Queue a frame for sending, and apply the link's delays, reordering, duplication and connection breaks."""
