@@ -134,7 +134,7 @@ def _parse_root_token_file(text: str) -> Any:
     metavar="A=3,B=3,...",
     help="Sites with their numbers of nodes, which all store every key. This replaces --nodes, --replicas and --zones.",
 )
-@option("--rtt", type=ParsedType("duration", _parse_rtt), help="Round-trip time to add between sites, such as 80ms.")
+@option("--rtt", type=ParsedType("time", _parse_rtt), help="Round-trip time to add between sites, such as 80ms.")
 @option("--new-cluster", is_flag=True, help="Run a copied --data directory as a separate cluster on other ports.")
 @option(
     "--restart-after",

@@ -26,7 +26,8 @@ OPTIONS = SimulationOptions(
     clients=0,
     duration_s=600.0,
     delay_s=0.04,
-    anti_entropy_interval_s=300.0,
+    anti_entropy_interval_s=20.0,
+    catches_up=False,
 )
 WITH_SPARE = replace(OPTIONS, named_sites="aaabbbca", spares=1)
 HERE, ELSEWHERE, TIE_BREAKER, SPARE = (0, 1, 2), (3, 4, 5, 6), 6, 7

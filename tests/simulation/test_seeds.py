@@ -63,7 +63,7 @@ def test_regression_seed_has_no_violation(regression: dict[str, Any]) -> None:
 
 def test_seeds_of_the_suite_cover_every_option() -> None:
     """Each seed turns most options off, but every option must be on in at least one seed."""
-    draws = draw_options, draw_mirror_options, draw_bounded_options, draw_command_options
+    draws = draw_options, draw_mirror_options, draw_bounded_options, draw_command_options, draw_site_options
     drawn = [draw(seed) for seed in range(SEEDS) for draw in draws]
     default = SimulationOptions()
     for name in SimulationOptions.__dataclass_fields__:

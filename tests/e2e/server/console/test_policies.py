@@ -279,7 +279,7 @@ def test_consistency_settings_are_set_shown_and_removed(page: Page, cluster: Clu
     dialog.get_by_label(LABELS["consistency"], exact=True).select_option("weak")
     dialog.get_by_label(LABELS["writes_need"], exact=True).select_option("quorum")
     save(page, prefix="carts/", r="most", w="2")
-    expect(dialog.get_by_role("alert")).to_contain_text("one of these words: one, quorum, all")
+    expect(dialog.get_by_role("alert")).to_contain_text("one of these words: one, local, quorum, all")
     save(page, r="quorum")
     expect_success(page)
     assert stored(cluster)["carts/"] == {"consistency": "weak", "r": "quorum", "w": 2, "writes_need": "quorum"}

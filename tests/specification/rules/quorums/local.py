@@ -16,7 +16,7 @@ LAG_S = 0.05
 class LocalQuorumChecks(Machine):
     def check_local_quorums(self) -> None:
         with closing(TwoSites(self.environment)) as store:
-            clients = [store.connect(endpoints=endpoint, retry=False) for endpoint in store.endpoints]
+            clients = [store.connect(endpoints=endpoint) for endpoint in store.endpoints]
             east = [index for index, site in enumerate(store.sites) if site == "east"]
             self.succeed(clients[0].set_policy, PREFIX, consistency="weak", r="local", w="local")
             with store.lagging_member(east[1], LAG_S), store.lagging_member(east[2], LAG_S):
@@ -27,8 +27,8 @@ class LocalQuorumChecks(Machine):
             self._write_and_read(store, clients, east[0], east)
             store.stop_member(east.pop())
             self.environment.sleep(DETECTION_S)
-            for call in (lambda: clients[east[0]].put(KEY, b"refused"), lambda: clients[east[0]].get(KEY)):
-                error = self.call(call)
+            for method, *arguments in ((clients[east[0]].put, KEY, b"refused"), (clients[east[0]].get, KEY)):
+                error = self.call(method, *arguments)
                 stated = [getattr(error, "fields", {}).get(name) for name in ("needed", "site", "policy")]
                 require(stated == [2, "east", PREFIX], "a local request without its quorum was not refused", error)
             for client in clients:

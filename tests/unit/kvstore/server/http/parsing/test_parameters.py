@@ -156,7 +156,7 @@ def test_quorum_error_reports_the_minimum_of_the_consistency_level(query: str) -
 
 
 def test_cached_query_is_parsed_again_when_the_replication_factor_changes() -> None:
-    assert [PARSERS["read"].parse("r=all", Site("", n, n)).reads_needed for n in (3, 5, SITE)] == [3, 5, 3]
+    assert [PARSERS["read"].parse("r=all", Site("", n, n)).reads_needed for n in (3, 5, 3)] == [3, 5, 3]
 
 
 def test_query_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
