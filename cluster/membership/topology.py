@@ -255,6 +255,18 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         change = self.change and replace(self.change, placement=restricted(self.change.placement))
         return replace(self, members=tuple(here.values()), placement=restricted(self.owners), last_change=change)
 
+    def local_quorums_among(self, node_ids: Collection[int], partition: int) -> set[int]:
+        """Return those of the nodes that form a local quorum at a site that is gaining a replica of the partition.
+
+        They may be the only holders of a local write, so the new replica cannot be filled without them.
+        """
+        found: set[int] = set()
+        for site in self.sites:
+            old, *new = map(set, self.at_site(site).replica_sets[partition])
+            if new and new[0] - old and len(here := old.intersection(node_ids)) >= majority(len(old)):
+                found |= here
+        return found
+
     def local_write_votes(self, key: bytes, site: Site) -> VoteCounter:
         """Return the function that counts the votes of the key's replicas for a write with `w=local`."""
         here = self.at_site(site.name)

@@ -176,6 +176,7 @@ def _member_warnings(
         )
     pairs = zip(first.owners, change.placement, strict=True)
     touched = {node_id for old, new in pairs for node_id in set(old) ^ set(new)}
+    touched.update(*(first.local_quorums_among(down, partition) for partition in first.moving_partitions))
     for name in first.names(touched.intersection(down).difference(change.given_up)):
         yield f"{name} is down, but has to receive or hand over partitions. The change will wait until it is back"
     for member in before.members:

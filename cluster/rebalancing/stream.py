@@ -200,13 +200,16 @@ class PartitionStream:
         """Return True if the given nodes are enough to transfer a partition.
 
         They must include a majority of the old and of the new replicas, and every node that gains or gives up the
-        partition, except for nodes that were removed while down.
+        partition, except for nodes that were removed while down. A site whose replicas change also needs a holder of
+        each local write.
         """
         old, new = map(set, self._topology.replica_sets[partition])
         move = self._topology.change
         assert move is not None
         are_majorities = all(len(replicas.intersection(node_ids)) >= majority(len(replicas)) for replicas in (old, new))
-        return are_majorities and (old ^ new).difference(move.given_up).issubset(node_ids)
+        has_movers = (old ^ new).difference(move.given_up).issubset(node_ids)
+        absent_holders = self._topology.local_quorums_among(old.difference(node_ids), partition)
+        return are_majorities and has_movers and absent_holders.issubset(move.given_up)
 
     async def _copy(self, partition: int, source: int, lacking: tuple[int, ...], rows: list[RowSummary]) -> list[bytes]:
         """Copy rows from the `source` replica to the `lacking` replicas. Return the keys that could not be copied."""

@@ -1412,6 +1412,14 @@ MUTANTS = (
         local_quorums.replace_a_dead_holder,
     ),
     Mutant(
+        "quorum-replacement-without-a-holder",
+        "A site gains a replica only while a holder of each of its local writes is available.",
+        "A local read misses a write after one holder was replaced while the other was cut off.",
+        lambda: [patch.object(Topology, "local_quorums_among", lambda *_: set())],
+        local_quorums.WITH_SPARE,
+        local_quorums.replace_a_dead_holder,
+    ),
+    Mutant(
         "quorum-local-write-on-one-disk",
         "A local write at a site with one replica needs a second copy.",
         "The loss of one disk loses an acknowledged write.",

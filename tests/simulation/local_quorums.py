@@ -29,7 +29,7 @@ OPTIONS = SimulationOptions(
     anti_entropy_interval_s=20.0,
     catches_up=False,
 )
-WITH_SPARE = replace(OPTIONS, named_sites="aaabbbca", spares=1)
+WITH_SPARE = replace(OPTIONS, named_sites="aaabbbca", spares=1, anti_entropy_interval_s=100.0)
 HERE, ELSEWHERE, TIE_BREAKER, SPARE = (0, 1, 2), (3, 4, 5, 6), 6, 7
 LOCAL_S = 0.2 * 2 * OPTIONS.delay_s
 _NUMBERS = count()
@@ -170,7 +170,7 @@ async def fill_the_disk_of_a_holder(world: SimulatedWorld) -> None:
 
 
 async def replace_a_dead_holder(world: SimulatedWorld) -> None:
-    """Replace one of the two replicas that have a write, while the other one is too slow to be in any majority."""
+    """Replace one of the two replicas that have a write, while the other one is cut off at first, and then slow."""
     client = LocalClient(world)
     key = await client.new_key(is_strong=False)
     client.cut_off((0, 1))
@@ -178,11 +178,13 @@ async def replace_a_dead_holder(world: SimulatedWorld) -> None:
     await client.put(1, key, b"local")
     world.machines[1].stays_dead = True
     world.machines[1].kill("with the hints for the other replicas")
-    world.network.heal_all()
-    client.slow_down((0,), ELSEWHERE, 0.4)
     await asyncio.sleep(5.0)
     assert await client.commit(3, [Replace("n1", f"n{SPARE}")])
-    await world.wait_until(lambda: world.topology.is_ending, 120.0, "the site has switched", poll_s=0.001)
+    await asyncio.sleep(20.0)
+    if not world.topology.is_ending and world.topology.change is not None:
+        client.slow_down((0,), (2, SPARE, *ELSEWHERE), 0.4)
+        world.network.heal_all()
+        await world.wait_until(lambda: world.topology.is_ending, 120.0, "the site has switched", poll_s=0.001)
     world.machines[0].kill("after the switch")
     await asyncio.sleep(5.0)
     await client.check((2, SPARE), key, b"local")
