@@ -76,12 +76,22 @@ def replica_count(value: SettingValue, n: int) -> int:
     return min(value or 1, n)
 
 
-def quorum_for_all(values: Collection[SettingValue], site: Site) -> int | str:
-    """Return an `r` or `w` that gives the guarantees of all the settings: a number of replicas, or LOCAL."""
+class AlsoLocal(NamedTuple):
+    """A default `r` or `w` for keys of which some have a local quorum, while the others need `replicas` anywhere."""
+
+    replicas: int
+
+    def quorum(self, site: Site, *, can_be_local: bool) -> int | str:
+        """Return a number of replicas or LOCAL. A request that cannot have a local quorum gets a majority instead."""
+        if not (can_be_local and site.replicas):
+            return max(self.replicas, majority(site.n))
+        return LOCAL if self.replicas == 1 else max(self.replicas, site.spanning_quorum)
+
+
+def quorum_for_all(values: Collection[SettingValue], site: Site) -> int | AlsoLocal:
+    """Return an `r` or `w` that gives the guarantees of all the settings."""
     count = max((replica_count(value, site.n) for value in values), default=1)
-    if LOCAL not in values:
-        return count
-    return LOCAL if {*values} <= {LOCAL, "one", 0, 1} else max(count, site.spanning_quorum)
+    return AlsoLocal(count) if LOCAL in values else count
 
 
 def replicas_required(policy: Policy, n: int) -> int:

@@ -162,6 +162,8 @@ def _site_warnings(change: MembershipChange) -> Iterator[str]:
     counts = Counter(map(sites.__getitem__, change.placement[0]))
     if unused := sorted(set(sites.values()) - counts.keys()):
         yield f"These sites will store nothing: {', '.join(unused)}. Give them replicas with `kvstore cluster replicas`"
+    if pairs := sorted(site for site, count in counts.items() if count == majority(count) > 1):
+        yield f"With two replicas, local quorums at {' and '.join(pairs)} fail while one of them is down"
     if vital := sorted(site for site, count in counts.items() if counts.total() - count < majority(counts.total())):
         yield f"With the replicas {describe_counts(counts)}, strong requests fail while {' or '.join(vital)} is down"
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.api.parsers.addresses import parse_address, parse_name, parse_site_counts
+from kvstore.api.parsers.addresses import parse_address, parse_name, parse_site_counts, parse_zone
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, DashArgumentCommand, ParsedType, common_options, option
@@ -35,7 +35,7 @@ def _parse_id(text: str) -> str:
 NAME = _text_type("name", parse_name)
 ADDRESS = _text_type("address", parse_address)
 ID = _text_type("id", _parse_id)
-ZONE = _text_type("zone", lambda text: text and parse_name(text))
+ZONE = _text_type("zone", lambda text: text and parse_zone(text))
 
 
 class _OrderedGroup(click.Group):

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -76,12 +77,13 @@ def status_command(options: CliOptions) -> None:
     rare_columns = [name for name, usual in _RARE_COLUMNS.items() if any(row.get(name, usual) != usual for row in rows)]
     if any(row["epoch"] not in (None, newest.epoch) for row in rows):
         rare_columns.insert(0, "epoch")
+    cluster = newest.raw | {"sites": _sites_from_within(newest, members)}
     show_rows(
         "members",
         by_site(rows) if newest.sites else rows,
         (*(("site",) if newest.sites else ()), *_COLUMNS, *rare_columns, "ready"),
         options.output,
-        **{name: newest.raw.get(name) for name in _CLUSTER_FIELDS},
+        **{name: cluster.get(name) for name in _CLUSTER_FIELDS},
         unanswered=[failure.address for failure in discovered.failures],
         broken_links=links,
         candidates=list(candidates.values()),
@@ -94,7 +96,17 @@ def status_command(options: CliOptions) -> None:
         print(f"\nReplicas per key: N = {newest.replica_count}. Epoch: {newest.epoch}.")
         if newest.sites:
             print()
-            print_sites(newest.raw)
+            print_sites(cluster)
+
+
+def _sites_from_within(newest: ClusterOverview, members: Mapping[str, NodeStatus]) -> list[Row]:
+    """Return the row of each site from the member that reaches most of it, since a cut-off site serves on its own."""
+    views = [site for each in members.values() if each.overview.epoch == newest.epoch for site in each.overview.sites]
+    rows: list[Row] = []
+    for site in newest.sites:
+        best = max([site, *(view for view in views if view["name"] == site["name"])], key=itemgetter("available"))
+        rows.append({**site, "available": best["available"], "has_local_quorum": best["has_local_quorum"]})
+    return rows
 
 
 def _print_store_problems(options: CliOptions) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import median_low
 
 from kvstore.api.bodies.stats_report import MemberStats, SlowCause, SlowMember
+from kvstore.cluster.model.sites import site_of
 from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.server.stats.windows import RECENT_S
 
@@ -83,9 +84,10 @@ def _slow_disks(samples: Mapping[str, StatsSample]) -> Iterator[SlowMember]:
 def _slow_links(samples: Mapping[str, StatsSample], zones: Mapping[str, str]) -> Iterator[SlowMember]:
     """Report each member whose network links to all peers are slow, and then any other slow link within a zone.
 
-    A single slow link between two zones is not reported, because zones are expected to be far apart.
+    A single slow link between two zones is not reported, because zones are expected to be far apart. Links between
+    sites are ignored altogether, because they are all that a site with one member has.
     """
-    links = _round_trips(samples)
+    links = {pair: ms for pair, ms in _round_trips(samples).items() if len({site_of(zones[end]) for end in pair}) == 1}
 
     def is_slow(pair: tuple[str, str], others: Collection[float]) -> bool:
         return _is_outlier(links[pair] - sum(_loop_overhead_ms(samples[end].loop_lag) for end in pair), others)

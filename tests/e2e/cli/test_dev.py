@@ -8,10 +8,12 @@ import signal
 import socket
 import sqlite3
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
 
+import kvstore
 from kvstore.storage.sqlite.schema import APPLICATION_ID, MEMBERS_CHANGED_VERSION
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import clean_environment, is_running, kvstore_command, wait_until
@@ -156,6 +158,18 @@ def test_data_directory_keeps_its_node_count_and_zones(dev: Dev) -> None:
     dev.start()
     assert list(dev.nodes()) == ["n1", "n2"]
     assert {member["zone"] for member in dev.cli()("status").json()["members"]} == {"a", "b"}
+
+
+@pytest.mark.extended
+def test_sites_are_a_round_trip_apart(dev: Dev) -> None:
+    dev.start("--sites", "east=2,west=1", "--rtt", "200ms")
+    cli = dev.cli()
+    assert [(site["name"], site["replicas"]) for site in cli("status").json()["sites"]] == [("east", 2), ("west", 1)]
+    with kvstore.connect(f"127.0.0.1:{dev.base_port}") as east:
+        assert east.put("near", "1", consistency="weak", w="local").receipt.replicas == ("n1", "n2")
+        began_s = time.monotonic()
+        east.put("far", "1", w="all")
+        assert time.monotonic() - began_s >= 0.2
 
 
 @pytest.mark.extended

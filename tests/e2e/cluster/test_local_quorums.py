@@ -68,6 +68,25 @@ def test_local_default_becomes_a_majority_for_a_strong_request(client):
     client.remove_policy("default/")
 
 
+def test_local_default_beside_other_defaults(cluster):
+    with kvstore.connect(cluster.url("n4")) as west:
+        west.set_policy("mixed/", consistency="weak", r="local", w="local")
+        west.set_policy("mixed/two/", r=2, w=2)
+        west.set_policy("mixed/safe/", writes_need="quorum")
+        assert west.put("mixed/safe/key", "1").receipt.needed == 3
+        puts = [kvstore.Put("mixed/key", "1"), kvstore.Put("mixed/two/key", "1")]
+        assert [each.receipt.needed for each in west.batch(puts, consistency="strong")] == [3, 3]
+        assert [each.receipt.needed for each in west.batch(puts)] == [5, 5]
+        for prefix in ("mixed/", "mixed/two/", "mixed/safe/"):
+            west.remove_policy(prefix)
+
+
+def test_zone_with_a_site_can_be_staged(cluster):
+    assert run(cluster, "cluster", "zone", "n1", "east/other").returncode == 0
+    assert "east/other" in run(cluster, "cluster", "plan", "-o", "table").stdout
+    assert run(cluster, "cluster", "abort").returncode == 0
+
+
 def test_status_and_plan_say_which_sites_can_be_lost(cluster):
     def sites():
         return [
@@ -102,6 +121,12 @@ def test_cut_off_site_serves_local_requests_and_loses_none(cluster, client):
     client.put("cut", "local", **LOCAL)
     with kvstore.connect(cluster.url("n5")) as neighbour:
         assert neighbour.get("cut", consistency="weak", r="local").text == "local"
+
+    def local_quorums():
+        status = json.loads(run(cluster, "status", "-o", "json").stdout)
+        return bool(status["problems"]) and [each["has_local_quorum"] for each in status["sites"]] == [True, True]
+
+    wait_until(local_quorums, "the status shows that both sides serve local requests")
     cluster.heal()
     with kvstore.connect(cluster.url("n1")) as east:
         wait_until(lambda: east.get("cut", consistency="weak", r="local").text == "local", "east has the write")

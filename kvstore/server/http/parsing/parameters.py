@@ -21,6 +21,7 @@ from kvstore.api.operations import ATOMIC, NEVER
 from kvstore.api.rules import validation
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import BOUNDED, LOCAL, Level, Site, adjusted_quorum_size, strong_quorum
+from kvstore.cluster.model.consistency_policies import AlsoLocal
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.usage import DEPTH_MAX
@@ -73,9 +74,8 @@ class PolicyDefaults(NamedTuple):
     """The level, `r` and `w` that policies give to a query that names none. See policy_defaults.py."""
 
     level: Level
-    r: int | str
-    w: int | str
-    """A number of replicas, or LOCAL."""
+    r: int | AlsoLocal
+    w: int | AlsoLocal
 
 
 ANY_DEFAULTS = PolicyDefaults(Level.WEAK, 1, 1)
@@ -225,15 +225,17 @@ class QueryParser:
         renamed = {_FIELDS.get(name, name.replace("-", "_")): value for name, value in values.items()}
         return QueryParams(level, reads, writes, **_ROUTE_DEFAULTS.get(self._route, {}) | renamed)
 
-    def _quorum(self, name: str, given: int | str | None, level: Level, site: Site, default: int | str | None) -> int:
-        """Return the `r` or `w`. A policy's local quorum becomes a majority for a request that cannot have one."""
+    def _quorum(
+        self, name: str, given: int | str | None, level: Level, site: Site, default: int | AlsoLocal | None
+    ) -> int:
+        """Return the `r` or `w` that the query gives, or else the default of the policies."""
         takes_local = self._route in _LOCAL_QUORUM_ROUTES
         if given == LOCAL and not takes_local:
             raise validation.no_local_quorum(name, ROUTE_NOUNS[self._route])
-        if given is None and isinstance(default, int):
+        if given is None and isinstance(default, AlsoLocal):
+            given = default.quorum(site, can_be_local=takes_local and level is not Level.STRONG)
+        elif given is None and isinstance(default, int):
             return adjusted_quorum_size(level, site.n, default)
-        if given is None and default == LOCAL:
-            given = LOCAL if takes_local and level is not Level.STRONG else "quorum"
         return validation.replicas(name, given, level, site)
 
 

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from kvstore.cluster.model.consistency import LOCAL, Level, LocalQuorum, Site
 from kvstore.cluster.model.consistency_policies import (
+    AlsoLocal,
     ConsistencyPolicies,
     Demand,
     allows_write,
@@ -18,6 +19,7 @@ from kvstore.cluster.model.consistency_policies import (
     replicas_required,
 )
 from kvstore.cluster.model.policies import Policy
+from kvstore.cluster.model.policy_settings import SettingValue
 from kvstore.errors import BadRequest, NeedsStrong
 from kvstore.server.http.parsing.parameters import PolicyDefaults, QueryParams
 
@@ -76,8 +78,8 @@ def _choose(
         return None
     n = site.n
     r = quorum_for_all([policy.r for policy in found.reads], site)
-    default_w = quorum_for_all([each for policy in found.writes for each in (policy.w, policy.writes_need)], site)
-    chosen = w or default_w
+    default_w = quorum_for_all([each for policy in found.writes for each in _write_settings(policy)], site)
+    chosen = w or (default_w.quorum(site, can_be_local=True) if isinstance(default_w, AlsoLocal) else default_w)
     needed = chosen if isinstance(chosen, int) else site.quorum(is_write=True)
     level = level or _default_level(found, needed, node_level)
     for policy in found.writes:
@@ -86,6 +88,11 @@ def _choose(
         if not is_allowed or (w and needed < replicas_required(policy, n)):
             return policy
     return PolicyDefaults(level, r, default_w)
+
+
+def _write_settings(policy: Policy) -> tuple[SettingValue, ...]:
+    """Return the settings that decide the default `w`. A key with a minimum for writes takes no local writes."""
+    return (policy.writes_need,) if policy.writes_need and policy.w == LOCAL else (policy.w, policy.writes_need)
 
 
 def _default_level(found: _Policies, w: int, node_level: Level) -> Level:

@@ -57,6 +57,8 @@ class PolicyCauses:
                 if replica_count(setting.value, self._n) >= min(needed, self._n):
                     self._name(problem, setting, f"{subject} needs {needed} replicas")
                     return
+        if local := [each for each in self._all_settings if each.value == LOCAL and each.name not in unrelated]:
+            self._name(problem, local[0], f"a request that also has other defaults needs {needed} replicas")
 
     def explain_level(self, error: KvstoreError) -> Problem:
         """Name the policy in an error that a request gets only at the strong level, unless it chose that level."""

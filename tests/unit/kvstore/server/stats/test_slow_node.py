@@ -1,6 +1,7 @@
 """Tests of identifying slow members from their statistics."""
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.api.bodies.stats_report import MemberStats
 from kvstore.cluster.model.stats import LatencyStats, StatsSample, TrafficStats
@@ -39,3 +40,9 @@ CASES = {
 @pytest.mark.parametrize(("members", "blamed"), CASES.values(), ids=CASES)
 def test_slow_members_are_reported_with_their_cause(members: list[MemberStats], blamed: list[str]) -> None:
     assert [f"{slow.member} {slow.cause}" for slow in find_slow_members(members)] == blamed
+
+
+def test_distance_to_another_site_is_no_slow_link() -> None:
+    members = [member("a", c=80), member("b", c=80), C]
+    zones = ("east/1", "east/2", "north/1")
+    assert find_slow_members([replace(each, zone=zone) for each, zone in zip(members, zones, strict=True)]) == []
