@@ -44,7 +44,7 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-ATOMIC_COMMANDS = ("incr", "append", "touch", "getset")
+ATOMIC_COMMANDS = ("incr", "append", "patch", "touch", "getset")
 """The commands of the atomic operations. Importing their table (kvstore/api/operations.py) would slow every command."""
 COMMANDS = tuple(SUMMARIES)
 COMMANDS_WITH_FILE_SUPPORT = (

@@ -15,6 +15,7 @@ SUMMARIES_BY_HEADING = {
         "count": "Count the keys that start with PREFIX.",
         "incr": "Atomically add to the integer at KEY.",
         "append": "Atomically append VALUE to the value of KEY.",
+        "patch": "Change some fields of the JSON document at KEY.",
         "touch": "Set a new time to live for KEY.",
         "getset": "Atomically set KEY to VALUE and print the old value.",
         "txn": "Run a transaction on several keys atomically.",

@@ -252,6 +252,7 @@ class NodeComponents(ABC):
             self.hints_bytes_max,
         )
         self.outbox = executor.outbox
+        self.weak_writes.minority_writes.longest_patch_wait_s = self.outbox.store.longest_patch_wait_s
         self.router = ReadRouter(self.services, self.coordinator, self.outbox)
         forget_reads = self.router.bounded_reads.forget_everywhere
         self.history = HistoryService(self.services, self.policies, self.locks.registers.keys, forget_reads)
@@ -314,6 +315,7 @@ class NodeComponents(ABC):
             "a hint": self.hints.oldest_version,
             "a displaced write": self.displaced_writes.oldest_version,
             "a running weak write": self.weak_writes.oldest_version,
+            "a waiting patch": self.outbox.store.oldest_patch,
             "a running backup": self.preimages.oldest,
         }
         self.gc_participant = GcParticipant(self.services, oldest_versions, self.fence_guard)
@@ -322,6 +324,7 @@ class NodeComponents(ABC):
         )
         retirer = FenceRetirer(self.services, self.coordinator.reader, self.locks.registers.of(RESTORE_KEY))
         self.tombstone_gc = TombstoneCollector(self.services, self.anti_entropy.comparer, retirer, self.purge_after_s)
+        self.state_loss.scrubber.on_marks = self.tombstone_gc.patch_marks.note
 
     def _build_watches(self) -> None:
         peer_requests = WatchRequester(self.services, self.coordinator.read, self.sizes)

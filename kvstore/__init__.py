@@ -39,12 +39,24 @@ _EXPORTS_BY_MODULE = {
         "LowerBound",
     ),
     "kvstore.values.history": ("HistoryChange", "HistoryEntry", "HistoryGap", "Policy", "RollbackStep"),
-    "kvstore.values.operations": ("Append", "Compare", "Delete", "Get", "GetSet", "Incr", "Operation", "Put", "Touch"),
+    "kvstore.values.operations": (
+        "Append",
+        "Compare",
+        "Delete",
+        "Get",
+        "GetSet",
+        "Incr",
+        "Operation",
+        "Patch",
+        "Put",
+        "Touch",
+    ),
     "kvstore.errors": (
         *("BadFence", "BadRequest", "ConditionFailed", "DiskFull", "Exists", "Fenced", "KvstoreError", "LockHeld"),
         *("LockLost", "NeedsStrong", "NoNodeReachable", "NotAllowed", "NotApplied", "OutcomeUnknown", "Overloaded"),
         *("QuorumUnavailable", "ReadFailed", "ReadTimedOut", "TooLarge", "Unavailable", "VersionMismatch"),
         *("NotANumber", "NotFound", "OutOfRange", "QuotaExceeded", "Unsupported", "ValueMismatch", "VersionLost"),
+        "NotAnObject",
     ),
 }
 _MODULE_BY_NAME = {name: module for module, names in _EXPORTS_BY_MODULE.items() for name in names}

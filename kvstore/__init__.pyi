@@ -75,3 +75,5 @@ from kvstore.values import Written as Written
 from kvstore.values.operations import *  # noqa: F403 - its __all__ lists the public names
 
 __version__: str
+from kvstore.errors import NotAnObject as NotAnObject
+from kvstore.values.operations import Patch as Patch

@@ -23,6 +23,7 @@ KvstoreError
 │   │   ├── ValueMismatch       a transaction's comparison found a different value
 │   │   ├── NotFound            the key to touch does not exist
 │   │   ├── NotANumber          the value to increment is not an integer
+│   │   ├── NotAnObject         the value to patch is not a JSON object
 │   │   ├── OutOfRange          an increment would exceed its minimum or maximum
 │   │   └── Fenced              a later holder of the lock has already used the key
 │   ├── LockHeld                others still held the lock when the wait ended
@@ -268,6 +269,12 @@ class NotANumber(ConditionFailed):
     """An increment failed, because the key's value is not a decimal integer."""
 
     code = "not-a-number"
+
+
+class NotAnObject(ConditionFailed):
+    """A patch failed, because the key's value is not a JSON object."""
+
+    code = "not-an-object"
 
 
 class OutOfRange(ConditionFailed):

@@ -143,6 +143,8 @@ class ScrubPage:
     corrupt: list[CorruptRow]
     last: int | None
     """The rowid after which the background corruption check continues, or None if all rows have been checked."""
+    marks: Sequence[tuple[bytes, bytes]] = ()
+    """The key and the marks of each checked row that JSON patches have changed."""
 
 
 RecordVersion = tuple[bytes, int, int]

@@ -36,11 +36,13 @@ class Ancestry(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True,
     """
 
     value_version: Ballot
-    """The version of the write that gave the key its value. Changing only the TTL leaves this version unchanged."""
+    """The version of the write that gave the key its value. A touch or a patch leaves this version unchanged."""
     root_version: Ballot
     """The version of the latest write that replaced the key's value without reading it."""
     created_ms: NonNegativeInt64 = 0
     """If an atomic operation has since created the key with a TTL, the Unix time of that operation, and otherwise 0."""
+    marks: bytes = b""
+    """The versions of the paths that JSON patches have changed since `value_version` (cluster/model/patches.py)."""
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -70,9 +72,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def value_version(self) -> int:
-        """The version of the write that set this value. Unlike `version`, it stays the same when only the TTL is
-        changed.
-        """
+        """The version of the write that set this value. Unlike `version`, it survives a touch and a patch."""
         return self.version if self.ancestry is None else self.ancestry.value_version
 
     @property
@@ -83,6 +83,10 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.version if self.ancestry is None else self.ancestry.root_version
 
     @property
+    def marks(self) -> bytes:
+        return b"" if self.ancestry is None else self.ancestry.marks
+
+    @property
     def created_ms(self) -> int:
         """The Unix time at which the value was created or last replaced. If that is unknown, the time is too early."""
         return (self.ancestry.created_ms if self.ancestry else 0) or unix_ms_of(self.root_version)
@@ -90,7 +94,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def derived_from(self, base: Record | None, now_ms: int, *, keeps_value: bool = False) -> Record:
         """Return a copy of this record that notes that an atomic operation computed it from the record `base`.
 
-        `keeps_value` is True for a touch, which changes only the TTL.
+        `keeps_value` is True for a touch or a patch, beneath which an earlier put must still be applied.
         """
         if base is None or base.value is None:
             created_ms = self.expires_at_ms and now_ms
@@ -98,8 +102,14 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
             created_ms = base.ancestry.created_ms if base.ancestry else 0
         if base is None:
             return replace(self, ancestry=Ancestry(self.version, NONE, created_ms))
-        value_version = base.value_version if keeps_value else self.version
-        return replace(self, ancestry=Ancestry(value_version, base.root_version, created_ms))
+        if keeps_value:
+            return replace(self, ancestry=Ancestry(base.value_version, base.root_version, created_ms, base.marks))
+        return replace(self, ancestry=Ancestry(self.version, base.root_version, created_ms))
+
+    def without_marks(self) -> Record:
+        """Return a copy for a reader, who needs no marks of patches, or `self` if the record has none."""
+        ancestry = self.ancestry
+        return replace(self, ancestry=replace(ancestry, marks=b"")) if ancestry and ancestry.marks else self
 
     def with_ballot(self, ballot: int, weak: bool) -> Record:
         """Return a copy of the record for proposing under another ballot. The version and the value stay the same."""
@@ -117,11 +127,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def without_value(self) -> Record:
         """Return a copy of the record without its value, for a reader that needs only the ballot and the version."""
-        return replace(self, value=None)
+        return replace(self if self.ancestry is None else self.without_marks(), value=None)
 
     def as_tombstone(self) -> Record:
         """Return the tombstone that replaces this record when it expires. It keeps the version and fencing tokens."""
-        return replace(self, value=None, content_type="", expires_at_ms=0)
+        return replace(self.without_marks(), value=None, content_type="", expires_at_ms=0)
 
     def with_fences(self, fences: Fences | None) -> Record:
         """Return a copy with `fences` merged into the record's fencing tokens, or `self` if no token increases."""

@@ -56,7 +56,7 @@ class RetryKey(Struct, frozen=True, gc=False):
 
 
 class ChangeId(Struct, frozen=True, gc=False):
-    """Identifies a weak or eventual increment or append across its retries at one node."""
+    """Identifies a weak or eventual increment, append or patch across its retries at one node."""
 
     text: str
     retry_after_s: float | None = None
@@ -146,7 +146,7 @@ class Command(Struct):
 
     @property
     def is_weak_change(self) -> bool:
-        """True for an increment or append that waits in this node's outbox."""
+        """True for an increment, append or patch that waits in this node's outbox."""
         return self.kind is Kind.OPERATION and self.level is not Level.STRONG
 
     def make_strong(self, majority: int) -> None:
@@ -154,5 +154,5 @@ class Command(Struct):
         self.submitter.on_strong()
 
     def change_operation(self, **fields: Any) -> None:
-        ((key, operation),) = self.operations
-        self.operations = [(key, replace(operation, **fields))]
+        (key, operation), *others = self.operations
+        self.operations = [(key, replace(operation, **fields)), *others]

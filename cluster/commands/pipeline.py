@@ -19,7 +19,6 @@ from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.consistency_policies import allows_write
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.cluster.model.operations import Operations
 from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable
 from kvstore.cluster.outbox.deletes import OrderedDeletes
 from kvstore.cluster.quotas.guard import QuotaGuard
@@ -84,8 +83,8 @@ class Pipeline:
             return refused.outcome
 
     async def _after_weak_changes(self, command: Command) -> Any:
-        """Keep a delete later than the weak increments and appends that this node has taken before it."""
-        keys = self._outbox_keys and self._deleted_after_changes(command.operations)
+        """Keep a write later than the weak changes that this node has taken before it."""
+        keys = self._outbox_keys and self._written_after_changes(command)
         if keys and command.level is not Level.STRONG:
 
             async def write(delivered_version: int) -> Any:
@@ -117,8 +116,14 @@ class Pipeline:
             version = None if found.record is None or found.record.value is None else found.record.version
             command.change_operation(condition=command.condition_for(version))
 
-    def _deleted_after_changes(self, operations: Operations) -> list[bytes]:
-        return [key for key, operation in operations if key in self._outbox_keys and operation.deletes]
+    def _written_after_changes(self, command: Command) -> list[bytes]:
+        """A delete would miss the waiting changes, and a strong write could have an older ballot than a patch."""
+        outboxes, is_strong = self._outbox_keys, command.level is Level.STRONG
+        return [
+            key
+            for key, operation in command.operations
+            if key in outboxes and (operation.deletes or (is_strong and operation.writes and outboxes[key].has_patches))
+        ]
 
     async def _confirm_lease(self, command: Command) -> None:
         """Catch up with the policies for a strong write that finds no lease."""
@@ -183,7 +188,7 @@ class Pipeline:
         policies = self.policies
         return (
             self.node.refusal is None
-            and not (self._outbox_keys and self._deleted_after_changes(command.operations))
+            and not (self._outbox_keys and self._written_after_changes(command))
             and (self._has_lease() and policies.is_current if command.level is Level.STRONG else policies.is_loaded)
             and not (policies.consistency.prefixes and self._is_too_weak(command))
         )

@@ -34,7 +34,7 @@ TOMBSTONE_READ_S_MIN = 0.5
 """The read after a failed condition gets this long even if the write has used up the request's timeout."""
 
 type Use = tuple[bytes, Literal["put", "change", "other"]]
-"""What an operation of a batch does with its key. A change is an increment or an append."""
+"""What an operation of a batch does with its key. A change is an increment, an append or a patch."""
 
 
 class Sessions:
@@ -52,7 +52,8 @@ class Sessions:
         if (session := command.session) is None:
             return
         key, operation = command.operations[0]
-        uses_outbox = command.level is not Level.STRONG and (operation.deletes or command.is_weak_change)
+        is_ordered = operation.deletes or command.is_weak_change or self._node.deliveries.has_patches(key)
+        uses_outbox = command.level is not Level.STRONG and is_ordered
         await self._follow(command, [key for key, _ in command.operations], uses_outbox)
         if command.kind is not Kind.WRITE:
             deadline_s = command.deadline_s - (1 - DELIVERY_SHARE) * command.left_s

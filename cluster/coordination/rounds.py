@@ -335,4 +335,4 @@ def encoded_size(accept: Accept) -> int:
         size += sum(FENCE_OVERHEAD_BYTES + len(lock) for lock in record.fences)
     if record.requests is not None:
         size += REQUEST_BYTES * len(record.requests.entries)
-    return size
+    return size if record.ancestry is None else size + len(record.ancestry.marks)

@@ -13,6 +13,7 @@ from kvstore.cluster.model.operations import (
     AppendAction,
     AtomicOperation,
     InvalidValue,
+    PatchAction,
     SetAction,
 )
 from kvstore.cluster.model.requests import PolicyViolation
@@ -80,8 +81,9 @@ class PolicyEnforcer:
     def limit_growth(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
         """Return an operation that fails instead of exceeding its key's size limit. A counter gets a range for that."""
         action = operation.action
-        limit = self._policies.table.policy_of(key).value_bytes_max if type(action) in (AddAction, AppendAction) else 0
-        if isinstance(action, AppendAction) and 0 < limit < action.bytes_max:
+        can_grow = type(action) in (AddAction, AppendAction, PatchAction)
+        limit = self._policies.table.policy_of(key).value_bytes_max if can_grow else 0
+        if isinstance(action, AppendAction | PatchAction) and 0 < limit < action.bytes_max:
             return replace(operation, action=replace(action, bytes_max=limit))
         if not (isinstance(action, AddAction) and 0 < limit <= DIGITS_MAX):
             return operation

@@ -9,7 +9,9 @@ result. Changes are sent between nodes, so each change is a struct with a pure m
 from collections.abc import Callable
 
 import msgspec
+from msgspec.structs import replace
 
+from kvstore.cluster.model.patches import beneath_patches
 from kvstore.cluster.model.requests import ALWAYS, FENCES_MAX, Condition, Conflict, FencingToken
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.fences import merge_fences
@@ -76,7 +78,8 @@ class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     The weak write is dropped if a newer write supersedes it. An atomic operation that did not see the weak write has a
     newer version, but in two cases it does not supersede the weak write:
 
-    - The operation only changed the TTL. It would otherwise bring back the value that the weak write replaced.
+    - The operation was a touch or a patch. It would otherwise bring back the value that the weak write replaced. The
+      weak write goes beneath the patches that are newer (patches.py).
     - The weak write's client is still waiting. The two are then concurrent, and the weak write is ordered last.
 
     Proposing the same weak write twice changes nothing, because every later record of the key shows that it derives
@@ -99,6 +102,8 @@ class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
             return weak.with_ballot(ballot, weak=True).with_fences(base.fences)
         # Versions only grow, so the write needs a new one. The record is not marked as weak, because replicas would
         # then let it supersede every weak write below the new version.
+        if (patched := beneath_patches(weak, base)) is not None:
+            return replace(patched, ballot=ballot, version=ballot)
         ancestry = Ancestry(weak.version, weak.version)
         return Record(ballot, ballot, False, weak.value, weak.content_type, weak.expires_at_ms, base.fences, ancestry)
 
@@ -126,6 +131,8 @@ class ReadBack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     """The fencing token of a reader that holds a lock. The key stores the token, so that earlier holders of the lock
     can no longer write the key.
     """
+    marks_up_to: int = NONE
+    """If set, the record loses the marks of patches up to this GC watermark."""
     request_id = None
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:

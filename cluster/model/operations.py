@@ -1,4 +1,4 @@
-"""Atomic operations on one key: get, set, increment, append and touch, each with optional conditions.
+"""Atomic operations on one key: get, set, increment, append, touch and patch, each with optional conditions.
 
 An operation runs alone or inside a transaction. Its result depends only on the key's record, so the cluster, the file
 backend and the etcd backend all evaluate operations with the pure functions of this module.
@@ -12,9 +12,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvstore.cluster.model.changes import exceeds_fence_limit, highest_fence_seen, live_version
+from kvstore.cluster.model.patches import DOCUMENT_BYTES_MAX, NoObject, apply_patches
 from kvstore.cluster.model.requests import ALWAYS, Condition, Conflict, FencingToken
 from kvstore.storage.ballot import NONE
-from kvstore.storage.record import NonNegativeInt64, Record, is_intent
+from kvstore.storage.record import Ancestry, NonNegativeInt64, Record, is_intent
 from kvstore.storage.request_log import RequestId
 
 DIGITS_MAX = 1_000
@@ -71,7 +72,22 @@ class TouchAction(Struct, frozen=True, array_like=True, tag=5):
     """Sets or removes the TTL of a key without changing its value."""
 
 
-Action = GetAction | SetAction | AddAction | AppendAction | TouchAction
+class PatchAction(Struct, frozen=True, array_like=True, tag=6):
+    """Applies a JSON merge patch, unless the document or the result exceeds `bytes_max`. The key keeps its TTL."""
+
+    value: bytes
+    bytes_max: int
+    version: int = NONE
+    """The provisional version of a weak patch, which decides its place among the key's writes. A strong one is last."""
+    more: tuple[tuple[int, bytes], ...] = ()
+    """Further patches with their versions. The document is decoded only once for all of them."""
+
+    def followed_by(self, others: Sequence[PatchAction]) -> PatchAction:
+        more = tuple((other.version, other.value) for other in others)
+        return replace(self, bytes_max=max(each.bytes_max for each in (self, *others)), more=more)
+
+
+Action = GetAction | SetAction | AddAction | AppendAction | TouchAction | PatchAction
 
 
 class OperationResult(Struct, frozen=True, array_like=True, tag=7):
@@ -94,7 +110,7 @@ class InvalidValue(Struct, frozen=True, array_like=True, tag=8):
     reason: Literal["not-found", "not-a-number", "out-of-range", "too-large", "value-mismatch"]
     version: int | None
     number: str | None = None
-    """The unchanged value of the counter, if the reason is "out-of-range"."""
+    """For "out-of-range", the unchanged counter. For a patch's "value-mismatch", why the value is no JSON object."""
     replicas: tuple[str, ...] = ()
 
 
@@ -223,8 +239,15 @@ def with_ancestry(record: Record, base: Record | None, operations: Sequence[Atom
     """
     for operation in operations:
         if operation.reads:
-            return record.derived_from(base, operations[0].now_ms, keeps_value=is_touch_only(operations))
+            if record.ancestry is not None and keeps_value_version(operations):
+                return record
+            return record.derived_from(base, operations[0].now_ms)
     return record
+
+
+def keeps_value_version(operations: Iterable[AtomicOperation]) -> bool:
+    """Return True if the operations only touch and patch. _apply_action() gives their records an ancestry."""
+    return all(type(operation.action) in (TouchAction, PatchAction) for operation in operations if operation.writes)
 
 
 def is_touch_only(operations: Iterable[AtomicOperation]) -> bool:
@@ -242,7 +265,7 @@ def size_after(action: Action | None, size: int) -> int:
     match action:
         case SetAction():
             return len(action.value or b"")
-        case AppendAction(suffix, _, bytes_max):
+        case AppendAction(suffix, _, bytes_max) | PatchAction(suffix, bytes_max):
             return min(size + len(suffix), bytes_max)
         case None | GetAction() | AddAction() | TouchAction():
             return size
@@ -286,11 +309,29 @@ def _apply_action(operation: AtomicOperation, record: Record, version: int) -> R
         case TouchAction():
             if old is None:
                 return InvalidValue("not-found", None)
-            written = (old, record.content_type, new_expiry_ms)
+            touched = Record(version, version, False, old, record.content_type, new_expiry_ms, record.fences)
+            return touched.derived_from(record, operation.now_ms, keeps_value=True)
+        case PatchAction():
+            return _patched(action, record, version, kept_expiry_ms, operation.now_ms)
         case _:
             assert_never(action)
     value, content_type, expiry_ms = written
     return Record(version, version, False, value, content_type, expiry_ms, record.fences)
+
+
+def _patched(patch: PatchAction, record: Record, version: int, expiry_ms: int, now_ms: int) -> Record | InvalidValue:
+    if len(record.value or b"") > DOCUMENT_BYTES_MAX:
+        return InvalidValue("too-large", record.version, "document")
+    try:
+        result = apply_patches(record, ((patch.version, patch.value), *patch.more), version)
+    except NoObject as cause:
+        return InvalidValue("value-mismatch", record.version, str(cause))
+    if result.value is not record.value and len(result.value or b"") > patch.bytes_max:
+        return InvalidValue("too-large", live_version(record))
+    created_ms = now_ms if record.value is None else record.ancestry.created_ms if record.ancestry else 0
+    ancestry = Ancestry(result.value_version, record.root_version, created_ms, result.marks)
+    expiry_ms = 0 if result.value is None else expiry_ms
+    return Record(version, version, False, result.value, result.content_type, expiry_ms, record.fences, ancestry)
 
 
 def _sum(add: AddAction, record: Record) -> bytes | InvalidValue:
@@ -310,10 +351,10 @@ def _result(operation: AtomicOperation, before: Record, after: Record) -> Operat
         case SetAction() if not action.returns_old:
             returned_value = None
         case GetAction() | SetAction():
-            returned_value = None if before.value is None else before.without_fences()
+            returned_value = None if before.value is None else before.without_fences().without_marks()
         case AddAction():
             returned_value = after.without_fences()
-        case None | AppendAction() | TouchAction():
+        case None | AppendAction() | TouchAction() | PatchAction():
             returned_value = None
         case _:
             assert_never(action)

@@ -1,16 +1,17 @@
-"""Weak increments and appends, which wait in a node's outbox (cluster/outbox) until a transaction applies them.
+"""Weak increments, appends and patches, which wait in a node's outbox (cluster/outbox) for their delivery.
 
 WaitingChange, Base and RetiredRuns are stored formats.
 """
 
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 
 from msgspec import Struct, msgpack
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, Evaluated, evaluate
+from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, Evaluated, PatchAction, evaluate
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
 
@@ -28,14 +29,14 @@ class OutboxFull(Struct, frozen=True):
 
 
 class WaitingChange(Struct, frozen=True, array_like=True, gc=False):
-    """One append, or the sum of some increments, that a node has acknowledged."""
+    """One append or patch, or the sum of some increments, that a node has acknowledged."""
 
     number: int
     """The position of the change in its node's outbox."""
     run: int
     """The random id of the process that took the change. A copy of a data directory therefore reuses no position."""
     key: bytes
-    action: AddAction | AppendAction
+    action: AddAction | AppendAction | PatchAction
     created_ms: int
     expires_at_ms: int = 0
     """The time at which the request's TTL runs out, or 0. The key gets this expiry time if the change creates it."""
@@ -48,6 +49,15 @@ class WaitingChange(Struct, frozen=True, array_like=True, gc=False):
     """The provisional version, a ballot of the change's node. It rises with `number`, and no record ever has it."""
     value_bytes: int = 0
     """The size of the key's value with this change, as far as the node knew."""
+
+    def encode(self) -> bytes:
+        is_patch = type(self.action) is PatchAction
+        return msgpack.encode(_StoredChange(*astuple(self.cancelled()), self) if is_patch else self)  # type: ignore[call-arg]
+
+    @staticmethod
+    def decode(stored: bytes) -> WaitingChange:
+        *fields, patch = astuple(msgpack.decode(stored, type=_StoredChange))
+        return patch or WaitingChange(*fields)
 
     @property
     def taken_ms(self) -> int:
@@ -76,6 +86,12 @@ class WaitingChange(Struct, frozen=True, array_like=True, gc=False):
     def operation(self, now_ms: int) -> AtomicOperation:
         ttl_ms = self.expires_at_ms and max(self.expires_at_ms - now_ms, 1)
         return AtomicOperation(self.action, ttl_ms=ttl_ms, now_ms=now_ms)
+
+
+class _StoredChange(WaitingChange, frozen=True, gc=False):
+    """A patch is stored behind a placeholder, because 0.7.0 cannot start with an unknown action, and drops that."""
+
+    patch: WaitingChange | None = None
 
 
 class Base(Struct, frozen=True, array_like=True, gc=False):
@@ -142,8 +158,10 @@ def expiry_of(
 
     A TTL counts from the request. But if the key's own TTL is at least as long, as in the window of a rate limit, the
     change ends no later than the key. `start` is the key's record without the waiting changes, `estimate` includes
-    them, and `last` is the latest of them.
+    them, and `last` is the latest of them. A patch ends with the key, which it would otherwise recreate as a fragment.
     """
+    if type(request.action) is PatchAction and estimate is not None and estimate.expires_at_ms:
+        return estimate.expires_at_ms, True
     if not request.ttl_ms:
         return 0, False
     own_ms = now_ms + request.ttl_ms
@@ -163,7 +181,10 @@ def with_changes(record: Record | None, changes: Iterable[WaitingChange], now_ms
     """Return the record after those of the changes that are in time and fit it. Its version means nothing."""
     start = record = unexpired(record, now_ms)
     for series in _series(change for change in changes if not change.is_too_late(start, now_ms)):
-        if isinstance(evaluated := evaluate([_joined(series).operation(now_ms)], record, NONE), Evaluated):
+        joined = _joined(series)
+        if type(joined.action) is PatchAction:  # Trying them one by one would decode the document for each.
+            joined = replace(joined, action=replace(joined.action, bytes_max=sys.maxsize))
+        if isinstance(evaluated := evaluate([joined.operation(now_ms)], record, NONE), Evaluated):
             record = evaluated.record
             continue
         for change in series:
@@ -173,14 +194,14 @@ def with_changes(record: Record | None, changes: Iterable[WaitingChange], now_ms
 
 
 def combined(changes: Iterable[WaitingChange]) -> list[WaitingChange]:
-    """Join the neighbouring appends of a key, because each operation copies the whole value."""
+    """Join the neighbouring appends or patches of a key, because each operation copies the whole value."""
     return [_joined(series) for series in _series(changes)]
 
 
 def _series(changes: Iterable[WaitingChange]) -> Iterator[Sequence[WaitingChange]]:
-    """Yield each increment alone, and neighbouring appends together."""
-    for is_append, group in groupby(changes, lambda change: type(change.action) is AppendAction):
-        if is_append:
+    """Yield each increment alone, and neighbouring appends or patches together."""
+    for kind, group in groupby(changes, lambda change: type(change.action)):
+        if kind is not AddAction:
             yield list(group)
         else:
             yield from ([change] for change in group)
@@ -191,5 +212,8 @@ def _joined(series: Sequence[WaitingChange]) -> WaitingChange:
     first = series[0]
     if len(series) == 1:
         return first
+    if type(first.action) is PatchAction:
+        others = [change.action for change in series[1:] if isinstance(change.action, PatchAction)]
+        return replace(first, action=first.action.followed_by(others))
     values = (change.action.value for change in series if isinstance(change.action, AppendAction))
     return replace(first, action=replace(first.action, value=b"".join(values)))

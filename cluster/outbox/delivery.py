@@ -26,7 +26,15 @@ from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.cluster.model.operations import AtomicOperation, OperationFailed, OperationResult, SetAction, evaluate
+from kvstore.cluster.model.operations import (
+    AtomicOperation,
+    OperationFailed,
+    OperationResult,
+    PatchAction,
+    SetAction,
+    evaluate,
+    with_ancestry,
+)
 from kvstore.cluster.model.outbox import (
     RETIRED_RUNS_KEY,
     Base,
@@ -65,6 +73,8 @@ BATCH_BYTES_MAX = 2 << 20
 """The limit on the values of a batch's keys, because a delivery holds them all in memory at once. It counts the sizes
 that this node knows, and one key always fits.
 """
+YIELD_ABOVE_BYTES = 4_096
+"""Trying the changes of a larger value one by one would hold up other requests."""
 BASE_MS_MIN = 2_000
 """A key's base is kept for at least this long after a delivery, because a read may ask a replica that is behind."""
 
@@ -153,24 +163,29 @@ class Delivery:
     def _is_available(self, partition: int) -> bool:
         services = self._services
         first = next(iter(self._store.by_partition[partition].values()))
-        if first.number in self._held:
+        if self._must_wait(first):
             return False
         may_be_retired = first.run != self._run_id and (first.run, partition) not in self._markers
         if may_be_retired and not has_majority(services, services.trees.partition_of(RETIRED_RUNS_KEY)):
             return False
         return has_majority(services, partition)
 
+    def _must_wait(self, change: WaitingChange) -> bool:
+        """A patch waits while a member has been rolled back to a release that cannot decode it."""
+        return change.number in self._held or (type(change.action) is PatchAction and not self._services.gate.is_open)
+
     def _fill(self, batch: _Batch, partition: int) -> None:
         waiting = self._store.by_partition[partition].values()
         run = next(iter(waiting)).run
         for change in takewhile(lambda change: change.run == run and not batch.is_full, waiting):
-            if change.number in self._held:
+            if self._must_wait(change):
                 break
             batch.changes[partition].append(change)
             batch.count += 1
             if change.number not in self._dropped_numbers and not change.is_cancelled:
                 earlier = batch.by_key[change.key]
                 batch.size_bytes += max(change.value_bytes - (earlier[-1].value_bytes if earlier else 0), 0)
+                batch.size_bytes += len(change.action.value) if type(change.action) is PatchAction else 0
                 earlier.append(change)
         sent_up_to = self._store.sent_up_to
         sent_up_to[partition] = max(sent_up_to[partition], batch.changes[partition][-1].number)
@@ -345,13 +360,13 @@ class Delivery:
             raise _Failed
 
     def _base_after(self, changes: Sequence[WaitingChange], result: OperationResult, now_ms: int) -> Base:
-        """Return a key's base after a delivery. An append returns no value, so the value is then an estimate."""
+        """Return a key's base after a delivery. Only an increment returns the value, so any other is an estimate."""
         key = changes[0].key
         start = unexpired(self._store.by_key[key].start_from(None), now_ms)
         record = result.returned_value or with_changes(start, changes, now_ms)
         if record is not None:
             record = replace(record.without_fences(), version=result.version, expires_at_ms=result.expires_at_ms)
-            record = record.derived_from(start, now_ms)
+            record = with_ancestry(record, start, [change.operation(now_ms) for change in changes])
         return Base(key, record, is_in_doubt=False, is_estimate=result.returned_value is None)
 
     def _finish(self, delivered: Iterable[WaitingChange], bases: Iterable[Base]) -> None:
@@ -379,6 +394,8 @@ class Delivery:
                     self._drop(change, getattr(evaluated.reason, "reason", ""))
                 else:
                     record = evaluated.record
+                if change.value_bytes > YIELD_ABOVE_BYTES:
+                    await asyncio.sleep(0)
 
     def _drop(self, change: WaitingChange, reason: str) -> None:
         if change.number not in self._dropped_numbers and not change.is_cancelled:

@@ -55,7 +55,7 @@ class DroppedChanges:
         else:
             return
         (log.debug if is_short_lived else log.warning)(
-            "Dropped a weak increment or append that came too late or does not fit the key's value",
+            "Dropped a weak increment, append or patch that came too late or does not fit the key's value",
             key=redact_key(change.key),
             reason=reason,
             requests=change.requests,

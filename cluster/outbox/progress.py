@@ -29,7 +29,7 @@ READ_TIMEOUT_S = 1.0
 """A read gets this long, or half of the remaining time. If the majority has just been lost, the next read is weak."""
 DELIVERY_SHARE = 0.7
 """The fraction of its timeout that a request waits for deliveries. It needs the rest for itself."""
-UNDELIVERED = "the request must follow a weak increment or append that this node has not delivered yet"
+UNDELIVERED = "the request must follow a weak increment, append or patch that this node has not delivered yet"
 
 
 def progress_key(node_id: int, partition: int, partitions: int) -> bytes:
@@ -52,6 +52,10 @@ class DeliveryProgress:
     def is_waiting_here(self, key: bytes, version: int) -> bool:
         """Return True if the change with this provisional version is in this node's outbox."""
         return key in self._store.by_key and self._store.by_key[key].has_change(version)
+
+    def has_patches(self, key: bytes) -> bool:
+        """Return True if the key's changes in this node's outbox are patches, which a later put supersedes anyway."""
+        return key in self._store.by_key and self._store.by_key[key].has_patches
 
     async def wait_for_keys(
         self, keys: Iterable[bytes], timeout_s: float, up_to: int | None = None
@@ -83,7 +87,7 @@ class DeliveryProgress:
         keys: dict[int, bytes] = {}
         for node_id in node_ids:
             if not isinstance(reply := replies.get(node_id), ChangesFound):
-                reason = f"{topology.name_of(node_id)} may still have a weak increment or append of this session"
+                reason = f"{topology.name_of(node_id)} may still have a weak increment, append or patch of this session"
                 return ReplicasUnavailable(topology.majority, 0, (), reason)
             keys |= reply.keys
         return keys
@@ -106,7 +110,7 @@ class DeliveryProgress:
             await asyncio.sleep(min(POLL_S, deadline_s - self._now_s()))
         name = services.topology().name_of(node_id)
         reason = (
-            f"the request must follow a weak increment or append that {name} has not delivered yet, "
+            f"the request must follow a weak increment, append or patch that {name} has not delivered yet, "
             f"as far as this node can tell; if {name} has lost its disk, start a new session"
         )
         return ReplicasUnavailable(services.topology().majority, 0, (), reason)

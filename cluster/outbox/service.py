@@ -1,4 +1,4 @@
-"""Takes weak increments and appends into the outbox, and adds the waiting ones to weak reads."""
+"""Takes weak increments, appends and patches into the outbox, and adds the waiting ones to weak reads."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -19,6 +19,7 @@ from kvstore.cluster.model.operations import (
     AtomicOperation,
     OperationFailed,
     OperationResult,
+    PatchAction,
     evaluate,
 )
 from kvstore.cluster.model.outbox import OutboxFull, WaitingChange, expiry_of
@@ -39,7 +40,7 @@ READ_TIMEOUT_S = 1.0
 """How long a change waits for another node's replica of its key. It is then stored without knowing the value."""
 DISCARD_INTERVAL_MS = 1_000
 """The shortest time between two searches of a full outbox for expired changes, each of which looks at all of them."""
-IN_DOUBT = "it does not know yet whether the required version includes its own weak increments and appends"
+IN_DOUBT = "it does not know yet whether the required version includes its own weak changes"
 _UNKNOWN = Unknown(1, 0, (), None)
 OnOutcome = Callable[[Any], None]
 BeginRead = Callable[[ReadRequest, OnOutcome], None]
@@ -140,6 +141,8 @@ class Outbox:
         expiry = expiry_of(operation, start, before, outbox.last, now_ms)
         operation = replace(operation, now_ms=now_ms)
         limited = self._with_size_limit(key, operation, omitted_bytes)
+        if type(action) is PatchAction and start is not None:  # It must come after all that this node has read.
+            self._ballots.absorb(max(start.version, current.version if current else NONE))
         version = self._ballots.next_ballot(request.above)
         evaluated = evaluate((limited,), before, version)
         if isinstance(evaluated, OperationFailed):
@@ -218,11 +221,12 @@ class Outbox:
         """Store a request as a new waiting change, and return its key's outbox, or None if there is no space."""
         self._ballots.check_durable()  # The bound of the ballots then reaches the disk no later than the change.
         expires_at_ms, ends_with_key = expiry
+        action = operation.action
         change = WaitingChange(
             number=self.store.last_number + 1,
             run=self._run_id,
             key=key,
-            action=operation.action,
+            action=replace(action, version=version) if type(action) is PatchAction else action,
             created_ms=operation.now_ms,
             expires_at_ms=expires_at_ms,
             ends_with_key=ends_with_key,

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.coverage import FOREVER
-from kvstore.cluster.model.operations import AddAction, AppendAction
+from kvstore.cluster.model.operations import AddAction, AppendAction, PatchAction
 from kvstore.cluster.model.outbox import Base, WaitingChange, with_changes
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import OUTBOX_METADATA
@@ -81,6 +81,10 @@ class KeyOutbox:
         return next(reversed(self.changes.values()), None)
 
     @property
+    def has_patches(self) -> bool:
+        return (last := self.last) is not None and type(last.action) is PatchAction
+
+    @property
     def value_bytes(self) -> int:
         """The approximate size of the key's estimate."""
         last, start = self.last, self.start_from(None)
@@ -134,6 +138,9 @@ class OutboxStore:
         """The keys of `by_key`, so that a listing finds those of its range without looking at the others."""
         self.by_partition: defaultdict[int, dict[int, WaitingChange]] = defaultdict(dict)
         """The waiting changes by number, oldest first, for each partition that has some."""
+        self._now_s = services.context.clock.monotonic_s
+        self._patches_since_s: OrderedDict[int, float] = OrderedDict()
+        """Since when each patch has waited, by number."""
         self.size_bytes = 0
         self._rejected_bytes = 0
         """The size of the latest change that found no space, until some space is freed."""
@@ -152,7 +159,7 @@ class OutboxStore:
     def _load(self, metadata: dict[str, bytes]) -> None:
         for name in sorted(metadata):
             if name.startswith(CHANGE_PREFIX):
-                self._hold(msgpack.decode(metadata.pop(name), type=WaitingChange))
+                self._hold(WaitingChange.decode(metadata.pop(name)))
             elif name.startswith(BASE_PREFIX):
                 base = msgpack.decode(metadata.pop(name), type=Base)
                 self._outbox_of(base.key).base = base
@@ -183,7 +190,7 @@ class OutboxStore:
             self._rejected_bytes = _size_of(change)
             return None
         outbox = self._hold(change)
-        outbox.ticket = self._commits.set_metadata(_name_of(change), msgpack.encode(change))
+        outbox.ticket = self._commits.set_metadata(_name_of(change), change.encode())
         return outbox
 
     def add_to_last(self, outbox: KeyOutbox, by: str, expiry: tuple[int, bool], above: int) -> bool:
@@ -212,7 +219,7 @@ class OutboxStore:
     def _rewrite(self, outbox: KeyOutbox, partition: int, change: WaitingChange) -> None:
         self.size_bytes += _size_of(change) - _size_of(outbox.changes[change.number])
         outbox.changes[change.number] = self.by_partition[partition][change.number] = change
-        outbox.ticket = self._commits.set_metadata(_name_of(change), msgpack.encode(change))
+        outbox.ticket = self._commits.set_metadata(_name_of(change), change.encode())
 
     def _is_open(self, change: WaitingChange, partition: int) -> bool:
         return change.number > self.sent_up_to[partition] and change.number not in self.on_removed
@@ -223,6 +230,8 @@ class OutboxStore:
         self.requests += change.requests
         outbox.changes[change.number] = self.by_partition[self._partition_of(change.key)][change.number] = change
         outbox.version = change.version
+        if type(change.action) is PatchAction:
+            self._patches_since_s[change.number] = self._now_s()
         self.last_number = max(self.last_number, change.number)
         self.has_work.set()
         return outbox
@@ -238,6 +247,7 @@ class OutboxStore:
         if not self.is_full:
             self._rejected_bytes = 0
         self.requests -= change.requests
+        self._patches_since_s.pop(change.number, None)
         self._commits.drop_metadata(_name_of(change))
         if not outbox.changes and outbox.base is None:
             self.forget(change.key)
@@ -245,6 +255,15 @@ class OutboxStore:
             self.cache(change.key, outbox, None)
         if (callback := self.on_removed.pop(change.number, None)) is not None:
             callback(is_applied)
+
+    def longest_patch_wait_s(self) -> float:
+        now_s = self._now_s()
+        return now_s - next(iter(self._patches_since_s.values()), now_s)
+
+    def oldest_patch(self, partition: int) -> int | None:
+        """Return the version of a partition's oldest patch. The tombstones of later deletes must wait for it."""
+        waiting = self.by_partition.get(partition, {}).values() if self._patches_since_s else ()
+        return next((change.version for change in waiting if type(change.action) is PatchAction), None)
 
     def oldest_age_s(self, now_ms: int) -> float:
         firsts = (next(iter(changes.values())).created_ms for changes in self.by_partition.values())
@@ -288,7 +307,9 @@ class OutboxStore:
             return
         base = outbox.base
         records = [*(cached or ()), None if base is None or base.is_in_doubt else base.record]
-        size = sum(OVERHEAD_BYTES + len(record.value or b"") for record in records if record is not None)
+        size = sum(
+            OVERHEAD_BYTES + len(record.value or b"") + len(record.marks) for record in records if record is not None
+        )
         self.cache_bytes += size - self._cached_bytes.pop(key, 0)
         self._cached_bytes[key] = size
         while self.cache_bytes > CACHE_BYTES_MAX and len(self._cached_bytes) > 1:
@@ -314,5 +335,8 @@ def _name_of(change: WaitingChange) -> str:
 
 def _size_of(change: WaitingChange) -> int:
     action = change.action
-    data_bytes = len(action.value) + len(action.content_type) if isinstance(action, AppendAction) else len(action.by)
+    if isinstance(action, AddAction):
+        data_bytes = len(action.by)
+    else:
+        data_bytes = len(action.value) + (len(action.content_type) if isinstance(action, AppendAction) else 0)
     return OVERHEAD_BYTES + len(change.key) + data_bytes

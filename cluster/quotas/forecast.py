@@ -16,6 +16,7 @@ from kvstore.cluster.model.operations import (
     AtomicOperation,
     Evaluated,
     Operations,
+    PatchAction,
     TouchAction,
     evaluate,
     size_after,
@@ -29,6 +30,8 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 
 READS_AT_ONCE = 16
+_SIZED_BY_VALUE = (AddAction, PatchAction)
+"""The actions after which the size of a value depends on its contents."""
 
 
 class Stored(NamedTuple):
@@ -81,7 +84,7 @@ class Forecaster:
         deadline_s = now_s() + timeout_s
         needs_value = {
             *self._heads_of(operations),
-            *(key for key, each in operations if type(each.action) is AddAction),
+            *(key for key, each in operations if type(each.action) in _SIZED_BY_VALUE),
         }
         keys = sorted(needs_value.union(key for key, _ in operations))
         entries = await self._sizes.look_up(keys, timeout_s, quorum=quorum)
@@ -119,7 +122,7 @@ class Forecaster:
 def _size_after(writes: Sequence[AtomicOperation], stored: Stored | None) -> int | None:
     """Return the size of a key's value if all conditions of these writes hold."""
     record, size = stored or (None, None)
-    if any(type(write.action) is AddAction for write in writes):
+    if any(type(write.action) in _SIZED_BY_VALUE for write in writes):
         evaluated = evaluate([AtomicOperation(write.action) for write in writes], record, NONE)
         if isinstance(evaluated, Evaluated):
             return None if evaluated.record.value is None else len(evaluated.record.value)

@@ -195,5 +195,6 @@ class PartitionSource:
 
 
 def size_of(key: bytes, state: ReplicaState | None) -> int:
-    """Return the combined size of a key and its value in bytes."""
-    return len(key) + (0 if state is None or state.record is None else len(state.record.value or b""))
+    """Return the combined size of a key, its value and the marks of its patches in bytes."""
+    record = state and state.record
+    return len(key) + (len(record.value or b"") + len(record.marks) if record else 0)

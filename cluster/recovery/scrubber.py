@@ -61,6 +61,8 @@ class Scrubber:
         self._period_s = period_s
         self._on_corrupt = on_corrupt
         """Receives the corrupt rows, and is awaited before the sweep continues."""
+        self.on_marks: Callable[[bytes, bytes], None] = lambda key, marks: None
+        """Receives each intact row that has marks of patches, so that their removal needs no scan of its own."""
         self.rows = 0
         """The number of rows that have been checked since this node started."""
         self.disk_error: str | None = None
@@ -101,6 +103,8 @@ class Scrubber:
         while last is not None:
             page = await self._engine.scrub(last, STEP_ROWS, partial(self._pause, INDEX_STEP_ROWS))
             self.rows += page.checked
+            for key, marks in page.marks:
+                self.on_marks(key, marks)
             if page.corrupt:
                 await self._on_corrupt(page.corrupt)
             last = page.last

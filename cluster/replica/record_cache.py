@@ -150,7 +150,7 @@ class RecordCache:
         growth = 0
         for key, entry in entries.items():
             record = entry.state.record
-            if record is not None and record.fences is None:
+            if record is not None and record.fences is None and record.ancestry is None:
                 size = ENTRY_OVERHEAD_BYTES + len(key) + len(record.value or b"")  # This is _size() for most records.
                 if record.requests is not None:
                     size += REQUEST_BYTES * (1 + len(record.requests.entries))
@@ -221,7 +221,7 @@ def _size(key: bytes, state: ReplicaState) -> int:
     size = ENTRY_OVERHEAD_BYTES + len(key)
     if (record := state.record) is not None:
         if record.value is not None:
-            size += len(record.value)
+            size += len(record.value) + len(record.marks)
         if record.fences is not None:
             size += FENCE_BYTES * len(record.fences)
         if record.requests is not None:

@@ -59,7 +59,7 @@ class _Backup(ReplicaSnapshot):
         for entry in current.entries:
             if (record := self.preimage(entry.key) if entry.key in self.extents else entry.record) is not None:
                 records[entry.key] = record
-                if (bytes_left := bytes_left - len(record.value or b"")) < 0:
+                if (bytes_left := bytes_left - len(record.value or b"") - len(record.marks)) < 0:
                     return ReadSnapshotReply(records, entry.key)
         return ReadSnapshotReply(records, None if current.complete else current.entries[-1].key)
 

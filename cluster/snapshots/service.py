@@ -19,6 +19,7 @@ from kvstore.cluster.coordination.reading.range_reader import read_aligned
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.patches import beneath_patches
 from kvstore.cluster.model.snapshot_bodies import Snapshot
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.protocol.acceptor import newest
@@ -199,7 +200,7 @@ def _choose_entries(
 def _choose_record(key: bytes, pages: Mapping[int, Mapping[bytes, Record]], topology: Topology) -> Record | None:
     """Choose a key's record as a strong read would: the record that a majority holds, or else the newest one.
 
-    A newer weak write wins even if only one replica has it.
+    A newer weak write wins even if only one replica has it, but goes beneath later patches.
     """
     held = {node_id: pages[node_id].get(key) for node_id in topology.replicas_of(key) if node_id in pages}
     copies = list(held.values())
@@ -210,7 +211,8 @@ def _choose_record(key: bytes, pages: Mapping[int, Mapping[bytes, Record]], topo
     records = list(filter(None, copies))
     chosen = newest([copy for copy in records if shared in (None, copy.ballot)])
     weak = [copy for copy in records if copy.weak]
-    chosen = newest([copy for copy in weak if not chosen or copy.version > chosen.value_version]) or chosen
+    if missed := newest([copy for copy in weak if not chosen or copy.version > chosen.value_version]):
+        chosen = (chosen and beneath_patches(missed, chosen)) or missed
     for copy in records:
         chosen = chosen and chosen.with_fences(copy.fences)
     return chosen

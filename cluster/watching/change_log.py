@@ -137,6 +137,8 @@ class ChangeLog:
             record = replace(record, value=None, fences=None, requests=None)
         elif record.requests is not None or record.fences is not None:
             record = record.without_fences()
+        if record.ancestry is not None:
+            record = record.without_marks()
         return ChangeLogEntry(position, key, record, has_value, rank, previous_rank, attempt)
 
     def mark_gap(self, ticket: int) -> None:

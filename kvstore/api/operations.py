@@ -13,6 +13,7 @@ from msgspec import Struct
 from kvstore import values
 from kvstore.api.paths import KEYS
 from kvstore.cluster.model import operations as model
+from kvstore.cluster.model.patches import DOCUMENT_BYTES_MAX, MERGE_PATCH_TYPE, NoObject, checked_patch
 from kvstore.errors import BadRequest
 
 PermissionName = Literal["read", "write"]
@@ -48,6 +49,8 @@ class OperationSpec[A: model.Action](Struct, frozen=True, kw_only=True):
     step: type[values.TxnStep]
     has_value: bool = False
     """Whether the operation has the fields `value` and `content_type`. A route takes them from the request body."""
+    media_type: str = ""
+    """The type that the value must have, if it is not stored. The operation then has no field `content_type`."""
     integers: Mapping[str, str] = {}
     """The integer fields, each with its description for the OpenAPI schema of a transaction."""
     options: tuple[Literal["ttl", "keep_ttl"], ...] = ()
@@ -70,6 +73,17 @@ def _addition(given: Operands) -> model.AddAction:
         raise BadRequest(detail, code="bad-parameter", parameter="min")
     bounds = (None if bound is None else str(bound) for bound in (minimum, maximum))
     return model.AddAction(str(given.integers.get("by", 1)), *bounds)
+
+
+def _patch(given: Operands) -> model.PatchAction:
+    try:
+        return model.PatchAction(checked_patch(given.value), min(given.value_bytes_max, DOCUMENT_BYTES_MAX))
+    except NoObject as cause:
+        detail = (
+            f'Invalid patch: {cause}. A patch must be a JSON object, such as {{"name": "Ada", "phone": null}}. '
+            "Nothing was written."
+        )
+        raise BadRequest(detail, code="bad-parameter", parameter="value") from None
 
 
 GET = OperationSpec(
@@ -138,6 +152,20 @@ APPEND = OperationSpec(
     build=lambda given: model.AppendAction(given.value, given.content_type, given.value_bytes_max),
     fingerprint=lambda action: (action.value, action.content_type),
 )
+PATCH = OperationSpec(
+    name="patch",
+    noun="a patch",
+    method="PATCH",
+    path=KEYS,
+    step=values.Patch,
+    has_value=True,
+    media_type=MERGE_PATCH_TYPE,
+    permissions=("write",),
+    result="size",
+    action=model.PatchAction,
+    build=_patch,
+    fingerprint=lambda action: (action.value,),
+)
 TOUCH = OperationSpec(
     name="touch",
     noun="a touch",
@@ -164,11 +192,11 @@ GETSET = OperationSpec(
     fingerprint=PUT.fingerprint,
 )
 
-ATOMIC: tuple[OperationSpec[Any], ...] = (INCR, APPEND, TOUCH, GETSET)
+ATOMIC: tuple[OperationSpec[Any], ...] = (INCR, APPEND, PATCH, TOUCH, GETSET)
 """The operations that depend on the key's current value. Each has its own route."""
-CHANGES: tuple[OperationSpec[Any], ...] = (INCR, APPEND)
+CHANGES: tuple[OperationSpec[Any], ...] = (INCR, APPEND, PATCH)
 """The atomic operations that also work at the weak and eventual levels, and in a batch."""
-ATOMIC_PATHS = tuple(spec.path for spec in ATOMIC)
+ATOMIC_PATHS = tuple(spec.path for spec in ATOMIC if spec.path != KEYS)
 _ALL: tuple[OperationSpec[Any], ...] = (GET, PUT, DELETE, *ATOMIC)
 OPERATIONS = {spec.name: spec for spec in _ALL}
 _BY_STEP: Mapping[type, OperationSpec[Any]] = {spec.step: spec for spec in _ALL}

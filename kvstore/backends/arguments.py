@@ -9,7 +9,7 @@ import json
 import math
 import operator
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Buffer, Callable, Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from enum import Enum
@@ -31,7 +31,7 @@ from kvstore.api.rules.validation import invalid_parameter
 from kvstore.backends.store import CallOptions, ListOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
-from kvstore.values import BatchStep, Compare, Count, Delete, Fence, Fencing, MaybeVersioned, Put, TxnStep
+from kvstore.values import BatchStep, Compare, Count, Delete, Fence, Fencing, MaybeVersioned, Patch, Put, TxnStep
 from kvstore.values.fences import AbsoluteFence, NamespacedFence
 from kvstore.values.pydantic_models import encode_model, encode_value
 from kvstore.values.pydantic_types import is_model_class, is_pydantic_type
@@ -335,6 +335,10 @@ def normalize_operation[S: TxnStep](operation: S) -> S:
             *others, last = (step.__name__ for step in get_args(TxnStep))
             raise TypeError(f"An operation must be a {', '.join(others)} or {last}, not {kind.__name__}.")
         defaults = _DEFAULTS[spec_of(operation).step]
+    if isinstance(operation, Patch) and not isinstance(document := operation.value, str | Buffer):
+        operation = replace(
+            operation, value=to_json_bytes(dict(document) if isinstance(document, Mapping) else document)
+        )
     are_given = map(operator.is_not, astuple(operation), defaults, strict=False)
     fields: dict[str, Any] = {}
     for name in compress(kind.__struct_fields__, are_given):
@@ -363,7 +367,7 @@ def normalize_batch_operation(operation: object) -> BatchStep | BadRequest:
         return plain
     if not isinstance(operation, BatchStep):
         raise TypeError(
-            f"A batch operation must be a Put, Get, Delete, Incr or Append, not {type(operation).__name__}. "
+            f"A batch operation must be a Put, Get, Delete, Incr, Append or Patch, not {type(operation).__name__}. "
             "Use txn() for the others."
         )
     if isinstance(operation, Put) and operation.keep_ttl:

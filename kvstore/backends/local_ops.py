@@ -72,7 +72,9 @@ def validate_batch(operations: Sequence[values.BatchStep], level: Level) -> list
     Raise TooLarge if the batch as a whole has too many operations or too many bytes of values.
     """
     validation.operations(len(operations))
-    sent = (operation.value for operation in operations if isinstance(operation, values.Put | values.Append))
+    sent = (
+        operation.value for operation in operations if isinstance(operation, values.Put | values.Append | values.Patch)
+    )
     size_limits.check_sent(sum(len(to_bytes(value)) for value in sent))
     items: list[BatchItem] = []
     for operation in operations:
@@ -120,7 +122,7 @@ def _to_action(step: values.TxnStep) -> edits.Action:
     value, content_type = b"", ""
     if spec.has_value:
         value = fields.value if type(fields.value) is bytes else to_bytes(fields.value)
-        content_type = validation.content_type(fields.content_type or limits.DEFAULT_CONTENT_TYPE)
+        content_type = spec.media_type or validation.content_type(fields.content_type or limits.DEFAULT_CONTENT_TYPE)
         validation.value_size(len(value), limits.VALUE_BYTES_MAX)
     integers = integers_of(step, spec.integers) if spec.integers else {}
     given = Operands(value, content_type, getattr(step, "keep_ttl", False), integers, limits.VALUE_BYTES_MAX)

@@ -60,9 +60,9 @@ class LocalStore(ABC):
         return cast(values.Written, written)
 
     async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
-        """Run an atomic operation, and return its result. A weak increment or append is applied at once."""
+        """Run an atomic operation, and return its result. A weak increment, append or patch is applied at once."""
         level = self._consistency_level(options)
-        if level is not Level.STRONG and isinstance(operation, values.Incr | values.Append):
+        if level is not Level.STRONG and isinstance(operation, values.PartialUpdate):
             validated = local_ops.validate_operation(operation, level)
             if options.idempotency_key is None:
                 return self._finish(await self._run_operation(validated, level, options), options)[0]

@@ -48,7 +48,7 @@ LOCAL_METHODS = {
 """These methods work in memory or wait for an event. Like properties, they are reported only if they fail."""
 STREAMS = ("watch", "mirror", "observer", "election.observe")
 """The operations whose names start with one of these words have no consistency level."""
-STRONG_BY_DEFAULT = ("incr", "append")
+STRONG_BY_DEFAULT = ("incr", "append", "patch")
 """These operations ignore the client's default level."""
 POLICY_CHANGES = ("set_policy", "update_policy")
 """These operations are always strong. Their argument `consistency` is a setting of the policy."""

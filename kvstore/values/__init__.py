@@ -13,5 +13,6 @@ from kvstore.values.json_decoding import *
 from kvstore.values.operations import *
 from kvstore.values.operations import AtomicUpdate as AtomicUpdate
 from kvstore.values.operations import BatchStep as BatchStep
+from kvstore.values.operations import PartialUpdate as PartialUpdate
 from kvstore.values.operations import TxnStep as TxnStep
 from kvstore.values.results import *

@@ -1,11 +1,14 @@
 """The operations and conditions of batches and transactions."""
 
+from collections.abc import Mapping
+from typing import Any
+
 import msgspec
 
 from kvstore.values.arguments import Data, Duration, Fence, Fencing
 from kvstore.values.results import MaybeVersioned
 
-__all__ = ["Append", "Compare", "Delete", "Get", "GetSet", "Incr", "Operation", "Put", "Touch"]
+__all__ = ["Append", "Compare", "Delete", "Get", "GetSet", "Incr", "Operation", "Patch", "Put", "Touch"]
 """The names that `import kvstore` offers."""
 
 
@@ -86,6 +89,19 @@ class Append(msgspec.Struct, frozen=True):
     """The fencing token to send, as for `put()`."""
 
 
+class Patch(msgspec.Struct, frozen=True):
+    """An operation that changes some fields of a JSON document in a batch or a transaction, like `patch()`."""
+
+    key: str
+    """The key of the document, which is created if it does not exist."""
+    value: Mapping[str, Any] | Data
+    """The JSON merge patch, as a dict or as JSON text."""
+    if_match: MaybeVersioned | str | msgspec.UnsetType = msgspec.UNSET
+    """The version that the key must have, as for `put()`."""
+    fence: Fence | Fencing | None = None
+    """The fencing token to send, as for `put()`."""
+
+
 class Touch(msgspec.Struct, frozen=True):
     """An operation that sets or removes the TTL of a key in a transaction, like `touch()`."""
 
@@ -139,9 +155,11 @@ class Compare(msgspec.Struct, frozen=True):
 
 Operation = Put | Get | Delete
 """The operations that read or replace a whole value."""
-BatchStep = Operation | Incr | Append
+PartialUpdate = Incr | Append | Patch
+"""The operations that change part of a value, and also work at the weak and eventual levels."""
+BatchStep = Operation | PartialUpdate
 """The operations that a batch accepts."""
-AtomicUpdate = Incr | Append | Touch | GetSet
+AtomicUpdate = PartialUpdate | Touch | GetSet
 """The operations whose effect or result depends on the key's current value."""
 TxnStep = Operation | AtomicUpdate
 """The operations that a transaction accepts."""

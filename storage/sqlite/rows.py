@@ -195,6 +195,14 @@ def state_of(row: SqlRow) -> ReplicaState | CorruptState:
     return ReplicaState(promised, record)
 
 
+def marks_of(row: SqlRow) -> bytes:
+    """Return the marks of JSON patches in an intact row that was selected with its value."""
+    if row[_EXTRA_FIELDS] is None:
+        return b""
+    ancestry = _unpack_extra_fields(strip_checksum(row[0], row[_EXTRA_FIELDS]) or b"").ancestry
+    return ancestry.marks if ancestry else b""
+
+
 def summarize_row(row: SqlRow) -> RowSummary:
     """Convert a row that was listed by key hash into a RowSummary, without verifying the row's checksums.
 

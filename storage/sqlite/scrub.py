@@ -10,6 +10,7 @@ The row's checksum covers the key, so it shows whether the row or the index has 
 import sqlite3
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import pairwise
 from operator import attrgetter
 from pathlib import Path
@@ -31,7 +32,7 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_disk_full, is_malformed
 from kvstore.storage.sqlite.indexes import RESET_INVALID_SHARD
 from kvstore.storage.sqlite.pragmas import read_pragma
-from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, hint_of, state_of
+from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, hint_of, marks_of, state_of
 
 ROWS_PER_STEP = 16
 """The number of rows that the corruption check fetches with one query. It is small because a row can hold a megabyte.
@@ -103,6 +104,7 @@ class _CheckedRow(NamedTuple):
 async def scrub_step(fetch: Fetch, after: int, limit: int, pause: Pause = no_pause) -> ScrubPage:
     """Check up to `limit` rows after the rowid `after` for corruption, as described in StorageEngine.scrub."""
     corrupt = await _find_leftover_rows(fetch, after, limit)
+    marks: list[tuple[bytes, bytes]] = []
     checked = 0
     last = after
     are_small = await _try_fetch(fetch, schema.ARE_NEXT_VALUES_SMALL, after, limit, SMALL_VALUE_BYTES_MAX) == [(1,)]
@@ -111,12 +113,13 @@ async def scrub_step(fetch: Fetch, after: int, limit: int, pause: Pause = no_pau
         step = await _check_rows(fetch, last, count)
         corrupt += step.corrupt
         checked += step.checked
+        marks += step.marks
         if step.last is None:
             corrupt += await _find_lost_rows(fetch, pause)
             others = await _check_displaced_writes_and_hints(fetch)
-            return ScrubPage(checked + others.checked, corrupt + others.corrupt, None)
+            return ScrubPage(checked + others.checked, corrupt + others.corrupt, None, marks)
         last = step.last
-    return ScrubPage(checked, corrupt, last)
+    return ScrubPage(checked, corrupt, last, marks)
 
 
 async def _find_leftover_rows(fetch: Fetch, after: int, limit: int) -> list[CorruptRow]:
@@ -131,8 +134,10 @@ async def _check_rows(fetch: Fetch, after: int, count: int) -> ScrubPage:
     rows = await _try_fetch(fetch, schema.SCRUB_RECORDS, after, count + 1)
     if isinstance(rows, sqlite3.DatabaseError) or not _rowids_increase(after, rows):
         return await _check_rows_one_by_one(fetch, after, count)
-    found = [await _corruption_of(fetch, _CheckedRow.from_columns(columns)) for columns in rows[:count]]
-    return _page_of(rows, found)
+    checked = [_CheckedRow.from_columns(columns) for columns in rows[:count]]
+    found = [await _corruption_of(fetch, each) for each in checked]
+    intact = (each for each, corrupt in zip(checked, found, strict=True) if corrupt is None)
+    return replace(_page_of(rows, found), marks=[(each.key, marks) for each in intact if (marks := marks_of(each.row))])
 
 
 async def _check_rows_one_by_one(fetch: Fetch, after: int, count: int) -> ScrubPage:

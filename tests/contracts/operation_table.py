@@ -23,7 +23,7 @@ from kvstore.values import operations
 TABLE = "kvstore/api/operations.py"
 PREVIOUS_ACTION_TAGS = {1, 2, 3, 4, 5}
 """The tags of the actions that the previous release can decode."""
-GATED_OPERATIONS: set[str] = set()
+GATED_OPERATIONS = {"patch"}
 """The names of the newer operations, whose handlers call require_upgraded_members()."""
 
 
@@ -45,6 +45,7 @@ def _check_row(spec: OperationSpec) -> Iterator[str]:
     if name not in kvstore.__all__:
         yield f"kvstore/__init__.py: {name} is not exported"
     fields = {*spec.integers, *spec.options, *(("value", "content_type") if spec.has_value else ())}
+    fields -= {"content_type"} if spec.media_type else set()
     if fields != set(spec.step.__struct_fields__) - {"key", "if_match", "create", "fence"}:
         yield f"{TABLE}: the fields of {spec.name} differ from those of {name}"
     if spec.name != "get" and "write" not in spec.permissions:
@@ -61,10 +62,11 @@ def _check_row(spec: OperationSpec) -> Iterator[str]:
 def _check_fingerprint(spec: OperationSpec) -> Iterator[str]:
     """Change one field of the operation at a time, and report each change that would pass for a retry."""
     integers = {name: 10 * number for number, name in enumerate(spec.integers, 1)}
-    given = Operands(b"first", "text/plain", False, integers, value_bytes_max=100)
+    given = Operands(b'{"a":1}', "text/plain", False, integers, value_bytes_max=100)
     changed = {name: replace(given, integers=integers | {name: integers[name] + 1}) for name in integers}
     if spec.has_value:
-        changed["value"] = replace(given, value=b"second")
+        changed["value"] = replace(given, value=b'{"a":2}')
+    if spec.has_value and not spec.media_type:
         changed["content_type"] = replace(given, content_type="text/html")
     if "keep_ttl" in spec.options:
         changed["keep_ttl"] = replace(given, keep_ttl=True)

@@ -49,6 +49,7 @@ from kvstore.cluster.membership import sickness
 from kvstore.cluster.membership.directory_state import DirectoryState
 from kvstore.cluster.membership.health import PeerHealth
 from kvstore.cluster.membership.topology import MembershipChange, Topology
+from kvstore.cluster.model import changes, operations
 from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.model.consistency import Site
 from kvstore.cluster.model.coverage import Coverage
@@ -75,6 +76,7 @@ from kvstore.cluster.rebalancing.topology_register import TopologyRegister
 from kvstore.cluster.recovery.startup_check import StartupCheck
 from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
 from kvstore.cluster.repair.tombstone_gc.fences import FenceRetirer
+from kvstore.cluster.repair.tombstone_gc.patch_marks import PatchMarks
 from kvstore.cluster.replica.filters.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.record_cache import RecordCache
@@ -112,6 +114,7 @@ from tests.simulation import (
     outbox_markers,
     outbox_sessions,
     partitions,
+    patch_scenarios,
     quorum_scenarios,
     scenarios,
     weak_races,
@@ -976,6 +979,54 @@ MUTANTS = (
         lambda: [patch.object(OutboxListings, "page", lambda self, request: self._lister.page(request))],
         outbox_carts.OPTIONS,
         outbox_carts.list_and_delete,
+    ),
+    Mutant(
+        "outbox-patch-applied-on-arrival",
+        "A weak patch takes effect at its provisional version.",
+        "A patch from a cut-off node overwrites later edits.",
+        lambda: [patch.object(operations, "apply_patches", mutant_patches.apply_patches_on_arrival)],
+        patch_scenarios.OPTIONS,
+        patch_scenarios.edit_through_faults,
+    ),
+    Mutant(
+        "outbox-late-put-replaces-patches",
+        "A late put or delete goes beneath the newer patches.",
+        "A put from a cut-off node removes later edits.",
+        lambda: [patch.object(changes, "beneath_patches", lambda *_: None)],
+        patch_scenarios.OPTIONS,
+        patch_scenarios.edit_through_faults,
+    ),
+    Mutant(
+        "outbox-patch-ignored-by-gc",
+        "A waiting patch holds back the GC watermark.",
+        "A deleted document comes back, or a patch is lost.",
+        lambda: [patch.object(OutboxStore, "oldest_patch", lambda *_: None)],
+        patch_scenarios.OPTIONS,
+        patch_scenarios.purge_a_delete_before_an_older_patch_arrives,
+    ),
+    Mutant(
+        "outbox-patch-is-no-minority-write",
+        "A waiting patch makes the primaries discard their old ballots.",
+        "A patch survives a strong put that was sent more than a second later.",
+        lambda: [patch.object(OutboxStore, "longest_patch_wait_s", lambda _: 0.0)],
+        patch_scenarios.OPTIONS,
+        patch_scenarios.put_under_a_prepared_ballot,
+    ),
+    Mutant(
+        "outbox-strong-write-overtakes-patch",
+        "A strong write waits for the patches of its key in its node's outbox.",
+        "A patch survives a later put at the same node.",
+        lambda: [patch.object(KeyOutbox, "has_patches", False)],
+        patch_scenarios.OPTIONS,
+        patch_scenarios.put_right_after_a_patch_at_its_node,
+    ),
+    Mutant(
+        "outbox-patch-marks-stay",
+        "The marks of patches are removed once no older write can arrive.",
+        "A document keeps its marks for ever.",
+        lambda: [patch.object(PatchMarks, "note", lambda *_: None)],
+        patch_scenarios.OPTIONS,
+        patch_scenarios.remove_the_marks,
     ),
     Mutant(
         "outbox-change-survives-delete",

@@ -28,6 +28,7 @@ from kvstore.cluster.model.history import Entry, History, PreparedChange
 from kvstore.cluster.model.intents import ResolveIntent, TxnAttempt, TxnRecord, txn_record_of
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.locks.state import LockState, after_acquire, after_release
+from kvstore.cluster.model.patches import apply_patches
 from kvstore.cluster.model.requests import ReadOk, ReadRequest, ReplicasUnavailable
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
 from kvstore.cluster.protocol.messages.outbox import OutboxSummary
@@ -411,3 +412,7 @@ _resolve = PartitionStream._resolve
 
 async def resolve_without_holders(self: PartitionStream, holders: list[int], gaining: list[int], key: bytes) -> None:
     await _resolve(self, [], gaining, key)
+
+
+def apply_patches_on_arrival(record, patches, version):
+    return apply_patches(record, [(max(version, each), text) for each, text in patches], version)

@@ -20,6 +20,7 @@ from tests.specification.rules.listings import ListingRules
 from tests.specification.rules.locks import LockRules
 from tests.specification.rules.mirrors import MirrorRules
 from tests.specification.rules.outages import RestartRules, SiteRules
+from tests.specification.rules.patches import PatchRules
 from tests.specification.rules.policy_changes import PolicyChangeRules
 from tests.specification.rules.quorums import QuorumRules
 from tests.specification.rules.quotas import QuotaRules
@@ -57,6 +58,8 @@ AREAS = {
     "quorums": (QuorumRules,),
     "staleness": (StalenessRules, RestartRules),
     "availability": (AvailabilityRules,),
+    "patches": (PatchRules, WatchRules, HistoryRules, RestartRules),
+    "patch-quotas": (PatchRules, QuotaRules),
     "everything": (
         *(RollbackRules, RetryRules, SessionRangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
         *(TransferRules, BackupRules, RestartRules),

@@ -89,6 +89,7 @@ ONLY_ON_CLUSTERS = {
     "read_within_the_bound_without_a_quorum",
     "change_policy_without_a_member",
     "try_every_quorum",
+    "edit_on_both_sides_of_a_partition",
     "start_ahead_while_a_member_is_down",
     "retry_safely_at_a_clock_that_is_ahead",
     "start_behind_while_a_member_is_down",

@@ -9,6 +9,8 @@ EXAMPLES = {
         **{"adapters": 15, "consul": 5, "commands": 10, "quotas": 3, "forgetting": 2, "mirrors": 2},
         "clocks": 1,
         "staleness": 2,
+        "patches": 4,
+        "patch-quotas": 2,
         "consistency-policies": 1,
     },
     "node": {
@@ -19,6 +21,8 @@ EXAMPLES = {
         "policy-changes": 2,
         "clocks": 1,
         "staleness": 2,
+        "patches": 4,
+        "patch-quotas": 2,
     },
     "cluster": {
         **{"keys": 2, "outages": 5, "history": 2, "locks": 2, "forgetting": 1, "watches": 1, "everything": 1},
@@ -28,10 +32,12 @@ EXAMPLES = {
         "availability": 1,
         "clocks": 1,
         "staleness": 2,
+        "patches": 4,
+        "patch-quotas": 2,
         "quorums": QUORUM_EXAMPLES,
     },
     "large": {"keys": 2, "everything": 1, "clocks": 1, "quorums": QUORUM_EXAMPLES},
-    "etcd": {"keys": 3, "locks": 2, "watches": 2, "copies": 1, "mirrors": 1},
+    "etcd": {"keys": 3, "locks": 2, "watches": 2, "copies": 1, "mirrors": 1, "patches": 1},
     "namespaced-file": {"keys": 1, "history": 1, "locks": 1, "watches": 1, "quotas": 1},
 }
 """The least number of examples for each store and area."""
@@ -39,7 +45,7 @@ EXAMPLES = {
 QUICK_AREAS = {
     "file": tuple(EXAMPLES["file"]),
     "node": ("http", "tokens", "cache-outages", "policy-changes"),
-    "cluster": ("outages", "quorums", "availability"),
+    "cluster": ("outages", "quorums", "availability", "patches"),
     "etcd": ("keys",),
     "namespaced-file": ("keys", "locks"),
 }

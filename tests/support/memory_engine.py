@@ -379,14 +379,16 @@ class MemoryEngine:
         checked = rows[:limit]
         corrupt = self.directory.corrupt_rows
         corrupt_found = [CorruptRow(row, keys[row], corrupt[keys[row]]) for row in checked if keys[row] in corrupt]
+        records = ((keys[row], self.directory.states[keys[row]].record) for row in checked if keys[row] not in corrupt)
+        marks = [(key, record.marks) for key, record in records if record and record.marks]
         if len(rows) > limit:
-            return ScrubPage(len(checked), corrupt_found, checked[-1])
+            return ScrubPage(len(checked), corrupt_found, checked[-1], marks)
         corrupt_found += [
             CorruptRow(0, self.directory.hints[number].key, reason)
             for number, reason in sorted(self.directory.corrupt_hints.items())
         ]
         other_rows = len(self.directory.displaced_writes) + len(self.directory.hints)
-        return ScrubPage(len(checked) + other_rows, corrupt_found, None)
+        return ScrubPage(len(checked) + other_rows, corrupt_found, None, marks)
 
     async def compare_leaves(self, leaves: range, leaf_count: int, rows_max: int, sums_of: SumLeaves) -> LeafComparison:
         versions = await self.versions(

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from msgspec import Struct
 
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, SetAction
+from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, PatchAction, SetAction
 from kvstore.cluster.model.requests import ALWAYS, Condition, FencingToken, WriteOutcome
 from kvstore.cluster.write_path.batch import Writes
 from kvstore.storage.request_log import RequestId
@@ -37,10 +37,10 @@ class WriteRequest(Struct, frozen=True):
 
 
 class ChangeRequest(Struct, frozen=True):
-    """A weak or eventual increment or append."""
+    """A weak or eventual increment, append or patch."""
 
     key: bytes
-    action: AddAction | AppendAction
+    action: AddAction | AppendAction | PatchAction
     ttl_ms: int
     level: Level
     timeout_s: float

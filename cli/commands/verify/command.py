@@ -30,6 +30,7 @@ WORKLOADS = (
     "snapshot",
     "history",
     "weak-changes",
+    "patches",
     "mirror",
     "atomic-mirror",
     "quorums",

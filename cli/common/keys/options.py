@@ -43,7 +43,7 @@ ttl_if_new_option = option(
     "--ttl", type=DURATION, help="Time to live if this command creates the key. An existing key keeps its expiry time."
 )
 atomic_update_options = combine_options(if_match_option, fence_option, atomic_options)
-"""The options that `incr`, `append`, `touch` and `getset` share."""
+"""The options that `incr`, `append`, `patch`, `touch` and `getset` share."""
 
 
 def value_file_option[Decorated: Callable[..., Any]](help_text: str) -> Callable[[Decorated], Decorated]:

@@ -16,7 +16,7 @@ from kvstore.cli.common.keys.options import parse_if_match, resolve_fence
 from kvstore.cli.common.keys.results import show_receipt, write_result_fields
 from kvstore.cli.common.terminal.output import escape_unprintable, show_fields
 from kvstore.errors import KvstoreError
-from kvstore.values import AtomicUpdate, Delete, Fence, Put
+from kvstore.values import AtomicUpdate, Delete, Fence, Get, Put
 
 
 def to_call_options(options: CliOptions) -> CallOptions:
@@ -69,11 +69,23 @@ def write_and_show(options: CliOptions, operation: Put | Delete) -> None:
 
 
 def run_atomic_update(
-    options: CliOptions, kind: type[AtomicUpdate], *, if_match: str | None, fence: str | None, **fields: Any
+    options: CliOptions,
+    kind: type[AtomicUpdate],
+    *,
+    if_match: str | None,
+    fence: str | None,
+    then_reads: bool = False,
+    **fields: Any,
 ) -> Any:
-    """Build an atomic operation of the class `kind` (such as Incr) from `fields`, send it, and return its result."""
+    """Build an atomic operation of the class `kind` (such as Incr) from `fields`, send it, and return its result.
+
+    If it `then_reads`, the result is the key's new value.
+    """
     update = normalize_operation(kind(if_match=parse_if_match(if_match), fence=resolve_fence(options, fence), **fields))
     change = f"the update of {escape_unprintable(update.key)!r}"
+    if then_reads:
+        steps = [update, Get(update.key)]
+        return run_request(options, lambda store, call_options: store.txn([], steps, call_options), change)[1]
     return run_request(options, lambda store, call_options: store.edit(update, call_options), change)
 
 

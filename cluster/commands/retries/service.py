@@ -90,7 +90,7 @@ class Retries:
 
     async def run_once(self, command: Command, write: Callable[[Command], Awaitable[Any]]) -> Any:
         """Return the outcome of an earlier attempt, or else that of `write`."""
-        if command.change_id is not None and command.is_weak_change:
+        if command.change_id is not None and command.fingerprint is None:
             return await self.change_ids.run_once(command, command.change_id, write)
         outcome = None
         if self._is_likely_retry(command):

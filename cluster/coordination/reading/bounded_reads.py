@@ -198,7 +198,7 @@ class BoundedReads:
         def on_outcome(outcome: ReadOutcome) -> None:
             if isinstance(outcome, ReadOk):
                 record = outcome.record
-                outcome = read.found = replace(outcome, record=record and record.without_fences())
+                outcome = read.found = replace(outcome, record=record and record.without_fences().without_marks())
                 if record is not None and record.expires_at_ms:
                     read.expires_s = read.began_s + (record.expires_at_ms - began_ms) / 1000
                 self._store(key, entry, read, len(record.value or b"") if record else 0)

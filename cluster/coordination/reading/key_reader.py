@@ -25,6 +25,7 @@ from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level, LocalQuorum, adjusted_quorum_size
 from kvstore.cluster.model.intents import BUSY, intent_of, txn_record_of, visible_record
 from kvstore.cluster.model.outbox import unexpired
+from kvstore.cluster.model.patches import beneath_patches
 from kvstore.cluster.model.requests import (
     NodeOverloaded,
     ReadOk,
@@ -161,7 +162,12 @@ class KeyReader:
         """Complete a weak read with a weak write in place of the record that it has found, if that lacks the write."""
         if isinstance(found, ReadOk) and lacks(found.record, write):
             self.context.ballots.absorb(write.ballot)
-            found = replace(found, record=self.visible_record(key, write))
+            if found.record is not None and (patched := beneath_patches(write, found.record)) is not None:
+                version = self.context.ballots.next_ballot()  # A real version would match a condition.
+                record = self.visible_record(key, replace(patched, ballot=version, version=version))
+                found = replace(found, record=record, is_estimate=True)
+            else:
+                found = replace(found, record=self.visible_record(key, write))
         on_outcome(found)
 
     def _begin_unverified_read(

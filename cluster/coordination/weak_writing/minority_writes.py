@@ -6,7 +6,7 @@ still here after FOLLOW_S is stored as a hint, unless it already is one or is a 
 """
 
 from collections import OrderedDict
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 from kvstore.cluster.coordination.services import NodeServices
@@ -39,6 +39,8 @@ class MinorityWrites:
         self._deferred = deferred
         self._started_s = self._now_s()
         self._writes: OrderedDict[int, _Write] = OrderedDict()
+        self.longest_patch_wait_s: Callable[[], float] = lambda: 0.0
+        """A patch in the outbox is a minority write too, because it is ordered by its version."""
 
     def __contains__(self, version: int) -> bool:
         return version in self._writes
@@ -74,7 +76,7 @@ class MinorityWrites:
         if now_s - self._started_s < FOLLOW_S:
             return int(FOLLOW_S * 1000)
         oldest = self._oldest()
-        return 0 if oldest is None else int((now_s - oldest.since_s) * 1000)
+        return int(1000 * max(self.longest_patch_wait_s(), 0 if oldest is None else now_s - oldest.since_s))
 
     def _oldest(self) -> _Write | None:
         while (write := next(iter(self._writes.values()), None)) is not None:

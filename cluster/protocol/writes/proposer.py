@@ -48,6 +48,7 @@ import msgspec
 from kvstore.cluster.model.changes import LOWEST_BALLOT, Compute, Merge, PutChange, ReadBack
 from kvstore.cluster.model.intents import TransactionStep
 from kvstore.cluster.model.operations import AtomicOperation
+from kvstore.cluster.model.patches import without_marks_up_to
 from kvstore.cluster.protocol.acceptor import ballot_in, newest
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
@@ -203,6 +204,7 @@ class Proposer:
             reported = base
             may_expire = base is not None and may_expire_under(ballot, self.key, base)
             base = self.with_reader_fence(self.with_expiry_applied(base) if may_expire else base, ballot)
+            base = self._without_old_marks(base)
             if isinstance(step := self._apply_once(base, ballot), retries.RequestStatus):
                 is_reused = step is retries.RequestStatus.REUSED and not self.may_be_applied
                 return Uncertain(NONE, (), is_reused, is_id_forgotten=step is retries.RequestStatus.UNKNOWN)
@@ -334,6 +336,11 @@ class Proposer:
         return (
             change.with_reader_fence(base, ballot, self._reported_watermark) if isinstance(change, ReadBack) else base
         )
+
+    def _without_old_marks(self, base: Record | None) -> Record | None:
+        change = self.change
+        is_asked = type(change) is ReadBack and change.marks_up_to
+        return without_marks_up_to(base, change.marks_up_to) if is_asked and base is not None else base
 
     def can_confirm_by_read(self, base: Record | None, is_prepared: bool) -> bool:
         """Return True if reading the record `base` from a majority of replicas would prove that it is committed.

@@ -91,4 +91,4 @@ class PeerSession:
 
 def _value_bytes(message: PeerRequest | PeerResult) -> int:
     record = message.record if isinstance(message, Accept | RecordReply) else None
-    return len(record.value or b"") if record is not None else 0
+    return len(record.value or b"") + len(record.marks) if record is not None else 0

@@ -21,6 +21,7 @@ from kvstore.cluster.repair.anti_entropy.stats import ComparisonCounters
 from kvstore.cluster.repair.tombstone_gc.expired_values import ExpiredValues
 from kvstore.cluster.repair.tombstone_gc.fences import FenceRetirer
 from kvstore.cluster.repair.tombstone_gc.participant import MEMBERSHIP_CHANGING, count_purgeable
+from kvstore.cluster.repair.tombstone_gc.patch_marks import PatchMarks
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import blocks_watermark, shortest_purge_after_s
 from kvstore.cluster.replica.fenced_rows import is_due, may_purge, retirement_horizon
 from kvstore.storage.ballot import EPOCH_MS, ballot_of, unix_ms_of
@@ -95,6 +96,7 @@ class TombstoneCollector:
         self._comparer = comparer
         self._retirer = retirer
         self._expired = ExpiredValues(services)
+        self.patch_marks = PatchMarks(services, purge_after_s)
         self._purge_after_s = purge_after_s
         self._passes = 0
         self.blocked_by: dict[int, str] = {}
@@ -138,6 +140,7 @@ class TombstoneCollector:
         purged = 0
         for group in batched(own_partitions, PARTITIONS_AT_ONCE):
             purged += await self._purge_group(topology, group, is_full_pass)
+        await self.patch_marks.remove_due()
         if purged:
             log.info("Purged tombstones", rows=purged)
 
@@ -214,14 +217,16 @@ class TombstoneCollector:
         partition, watermark = attempt.partition, attempt.watermark
         if watermark <= services.watermarks.gc_watermarks.get(partition, 0):
             return None
-        is_needed = is_full_pass or await count_purgeable(services, partition, watermark)
+        has_old_marks = partition in self.patch_marks.waiting_partitions
+        self.patch_marks.waiting_partitions.discard(partition)
+        is_needed = is_full_pass or has_old_marks or await count_purgeable(services, partition, watermark)
         attempt.fenced_rows = await self._retirer.next_rows(partition, watermark)
         if not is_needed and not any(is_due(row, watermark) for row in attempt.fenced_rows):
             return None
         members = self._healthy_members(attempt)
         retired = await self._retirer.retire(attempt.fenced_rows, watermark)
         barrier = RaiseBarrier(partition, watermark, retirement_horizon(watermark) if retired else 0)
-        if not await self._send_barrier_request(members, barrier) and retired is None:
+        if not await self._send_barrier_request(members, barrier) and retired is None and not has_old_marks:
             return None
         for node_id in attempt.node_ids:
             if node_id != services.node_id:

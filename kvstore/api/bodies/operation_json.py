@@ -20,12 +20,12 @@ class BatchOperation(Struct, forbid_unknown_fields=True, gc=False):
     """
 
     op: Annotated[
-        Literal["get", "put", "delete", "incr", "append"],
-        Meta(description="`get`, `put`, `delete`, `incr` or `append`."),
+        Literal["get", "put", "delete", "incr", "append", "patch"],
+        Meta(description="`get`, `put`, `delete`, `incr`, `append` or `patch`."),
     ]
     key: Annotated[str, Meta(description="The key as plain text, not percent-encoded.")]
     ttl: Annotated[str | UnsetType, Meta(extra_json_schema={"use": "time to live"})] = UNSET
-    value: Annotated[str | UnsetType, Meta(description="The value to write, as text.")] = UNSET
+    value: Annotated[str | UnsetType, Meta(description="The value to write, or the JSON of a patch, as text.")] = UNSET
     value_base64: Annotated[
         str | UnsetType, Meta(description="The value to write, in base64. Use it instead of `value` for binary data.")
     ] = UNSET

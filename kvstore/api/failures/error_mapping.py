@@ -120,6 +120,12 @@ def operation_error(
             return errors.NotFound(
                 "Not found: cannot set a TTL, because the key does not exist. Nothing was written.", version=None
             )
+        case "value-mismatch" if reason.number:
+            detail = (
+                f"Not an object: cannot patch the key's value, because {reason.number}. Nothing was written. "
+                "Overwrite the key with a JSON object, or delete it."
+            )
+            return errors.NotAnObject(detail, version=version)
         case "value-mismatch":
             detail = (
                 f"Value mismatch: the key has a different value than expected, or does not exist. Nothing was {verb}. "

@@ -98,6 +98,8 @@ def _operation_fields(operation: values.BatchStep) -> tuple[object, ...]:
         return "delete", operation.key, fence, condition
     if isinstance(operation, values.Incr):
         return "incr", operation.key, fence, condition, str((operation.by, operation.min, operation.max)), operation.ttl
+    if isinstance(operation, values.Patch):
+        return "patch", operation.key, fence, condition, operation.value
     if isinstance(operation, values.Put | values.Append):
         content_type = operation.content_type or DEFAULT_CONTENT_TYPE
         name = "put" if isinstance(operation, values.Put) else "append"

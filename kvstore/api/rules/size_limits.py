@@ -6,8 +6,16 @@ The limits count the bytes of the values, not the bytes of their JSON or base64 
 from collections.abc import Callable, Iterable
 
 from kvstore.api import limits
-from kvstore.api.operations import returns_stored_value
-from kvstore.cluster.model.operations import AppendAction, AtomicOperation, InvalidValue, OperationFailed, size_after
+from kvstore.api.operations import returns_stored_value, spec_of_action
+from kvstore.cluster.model.operations import (
+    AppendAction,
+    AtomicOperation,
+    InvalidValue,
+    OperationFailed,
+    PatchAction,
+    size_after,
+)
+from kvstore.cluster.model.patches import DOCUMENT_BYTES_MAX
 from kvstore.errors import TooLarge
 
 _EXCEEDED = {
@@ -26,8 +34,17 @@ _EXCEEDED = {
         "Transaction too large: its appends would copy more than {:,} bytes, because each append copies the whole "
         "value. Nothing was written. Combine the appends to each key into one.",
     ),
+    "patched": (
+        limits.BATCH_BYTES_MAX,
+        "Transaction too large: its patches would decode more than {:,} bytes, because each patch decodes the whole "
+        "document. Nothing was written. Combine the patches of each key, or split the transaction.",
+    ),
+    "document": (
+        DOCUMENT_BYTES_MAX,
+        "Value too large: a document of more than {:,} bytes cannot be patched. Nothing was written.",
+    ),
 }
-"""The limit and the error message for each byte total that check_transaction() computes.
+"""The limit and the error message for each byte total that check_transaction() computes, and for one document.
 
 The names of the totals are sent between nodes, so they must not change.
 """
@@ -60,7 +77,7 @@ def check_transaction(
     once a limit is exceeded.
     """
     sizes: dict[bytes, int] = {}
-    used = {"read": 0, "appended": 0}
+    used = {"read": 0, "appended": 0, "patched": 0}
     for index, (key, operation) in enumerate(operations):
         before = sizes[key] if key in sizes else stored_size(key)
         sizes[key] = size_after(operation.action, before)
@@ -68,6 +85,8 @@ def check_transaction(
             name, size = "read", before
         elif isinstance(operation.action, AppendAction):
             name, size = "appended", sizes[key]
+        elif isinstance(operation.action, PatchAction):
+            name, size = "patched", min(before, DOCUMENT_BYTES_MAX)
         else:
             continue
         used[name] += size
@@ -81,9 +100,9 @@ def too_large_error(operation: AtomicOperation, reason: InvalidValue) -> TooLarg
 
     If check_transaction() found the failure, `reason.number` holds the name of the limit.
     """
-    if reason.number is None and isinstance(operation.action, AppendAction):
-        limit = operation.action.bytes_max
-        detail = "Value too large: after the append, the value would have more than {:,} bytes. Nothing was written."
+    if reason.number is None and isinstance(operation.action, AppendAction | PatchAction):
+        limit, name = operation.action.bytes_max, spec_of_action(operation.action).name
+        detail = f"Value too large: after the {name}, the value would have more than {{:,}} bytes. Nothing was written."
     else:
         limit, detail = _EXCEEDED.get(reason.number or "read", _EXCEEDED["read"])
     return TooLarge(detail.format(limit), limit=limit)

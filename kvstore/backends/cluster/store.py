@@ -62,7 +62,9 @@ if TYPE_CHECKING:
 
 LOCKS_PAGE_SIZE = "1000"
 """The number of locks to request per page, which is the most that a node returns."""
-_CHANGES = (values.Incr, values.Append)
+_CHANGES = (values.Incr, values.Append, values.Patch)
+_ORDERED_CHANGES = (values.Append, values.Patch)
+"""The changes whose order matters, so that the weak ones of a client stay at one node."""
 
 
 class HttpStore:
@@ -225,11 +227,11 @@ class HttpStore:
         if isinstance(operation, _CHANGES):
             request = replace(request, needs_level=_needs_level(options))
             request = with_change_id(request, options)
-            if request.change_id is not None and isinstance(operation, values.Append):
+            if request.change_id is not None and isinstance(operation, _ORDERED_CHANGES):
                 request = replace(request, has_weak_append=True)
             if request.change_id is not None:
                 decoder = self._noting_changes([operation.key], decoder)
-        elif isinstance(operation, values.Delete):
+        if self._nodes.recent_changes and request.change_id is None:
             request = self._after_changes(request, [operation])
         if "If-Match" not in request.headers:
             return await self._send_in_session([operation.key], request, options, decoder)
@@ -252,9 +254,9 @@ class HttpStore:
         return decode
 
     def _after_changes(self, request: Request, steps: Sequence[object]) -> Request:
-        """Direct a request to the node that recently took a weak change of a key that the request deletes."""
-        deleted = (step.key for step in steps if isinstance(step, values.Delete))
-        endpoint = self._nodes.recent_changes.endpoint_for_keys(deleted)
+        """Direct a request to the node that recently took a weak change of a key that the request overwrites."""
+        written = (step.key for step in steps if isinstance(step, values.Delete | values.Put | values.Patch))
+        endpoint = self._nodes.recent_changes.endpoint_for_keys(written)
         return request if endpoint is None else replace(request, outbox_endpoint=endpoint)
 
     async def txn(
@@ -339,7 +341,7 @@ class HttpStore:
         kinds = set(map(type, operations))
         reads = [issubclass(kind, values.Get) for kind in kinds]
         body = canonical_batch_body.batch_body(operations)
-        has_values = any(issubclass(kind, values.Get | values.Incr | values.Append) for kind in kinds)
+        has_values = any(issubclass(kind, (values.Get, *_CHANGES)) for kind in kinds)
         first_key = operations[0].key.encode() if operations and not has_values else None
         query = read_query_of(options) if all(reads) else query_of(options)
         request = Request("POST", BATCH, query, JSON, body, may_repeat=all(reads), routing_key=first_key)
@@ -348,7 +350,7 @@ class HttpStore:
         if options.exempt_policies:
             prefixes = urlencode({"prefix": options.exempt_policies}, doseq=True)
             request = replace(request, headers={**JSON, EXEMPT_POLICIES: prefixes})
-        if request.is_weak and any(issubclass(kind, values.Append) for kind in kinds):
+        if request.is_weak and any(issubclass(kind, _ORDERED_CHANGES) for kind in kinds):
             request = replace(request, has_weak_append=True)
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with
         # up to 16 MiB of values.

@@ -16,7 +16,8 @@ from kvstore.backends.halving import send_halving_if_too_large
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.store import BatchResults
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import AppendAction, SetAction
+from kvstore.cluster.model.operations import AppendAction, PatchAction, SetAction
+from kvstore.cluster.model.patches import JSON_TYPE
 from kvstore.errors import KvstoreError, OutcomeUnknown, TooLarge, Unavailable
 
 Chunk = tuple[int, ...]
@@ -111,7 +112,11 @@ class EngineBatch:
 
 def _cost(step: ValidatedOp) -> tuple[int, int]:
     """Return the number of engine keys that an operation touches, and roughly how many bytes it sends."""
-    action = step.edit.action if isinstance(step.edit.action, SetAction | AppendAction) else SetAction(None)
+    action = step.edit.action
+    if isinstance(action, PatchAction):
+        action = SetAction(action.value, JSON_TYPE)
+    elif not isinstance(action, SetAction | AppendAction):
+        action = SetAction(None)
     has_metadata = action.content_type != DEFAULT_CONTENT_TYPE or step.edit.ttl_ms > 0
     keys = 1 + has_metadata + (step.edit.fence is not None)
     return keys, keys * len(step.key) + len(action.value or b"")

@@ -13,7 +13,7 @@ from kvstore.backends.list_cursor import end_of_subtree
 from kvstore.backends.local_ops import ValidatedOp
 from kvstore.cluster.model.history import HISTORY_PREFIX, Author, History, Writes, history_key
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.cluster.model.operations import AddAction, AppendAction, SetAction, is_touch_only
+from kvstore.cluster.model.operations import AddAction, AppendAction, PatchAction, SetAction, is_touch_only
 from kvstore.cluster.model.policies import HISTORY_NEEDS_SPACE, NO_POLICY, POLICIES_KEY, Policy, PolicyTable
 from kvstore.errors import DiskFull
 from kvstore.storage.ballot import NONE
@@ -46,7 +46,9 @@ class FilePolicies:
     def check_size(self, operation: ValidatedOp, record: Record, author: Author | None = None) -> None:
         """Raise TooLarge if an operation stores a new value above the key's limit. `record` is the result."""
         key, edit, location = operation
-        if (limit := self.of(key).value_bytes_max) and isinstance(edit.action, SetAction | AppendAction | AddAction):
+        if (limit := self.of(key).value_bytes_max) and isinstance(
+            edit.action, SetAction | AppendAction | AddAction | PatchAction
+        ):
             value = edit.action.value if isinstance(edit.action, SetAction) else record.value
             exempt_policies = author.exempt_policies if author else ()
             if len(value or b"") > limit and not self.table.is_size_limit_from(exempt_policies, key):

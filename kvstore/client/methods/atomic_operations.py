@@ -1,16 +1,17 @@
-"""The methods that the store evaluates atomically: incr(), append(), touch(), getset() and transactions.
+"""The methods that the store evaluates atomically: incr(), append(), patch(), touch(), getset() and txn().
 
 The synchronous client shows these docstrings too, so they must not assume `await`.
 """
 
-from collections.abc import Iterable
-from typing import Any, Unpack, overload
+from collections.abc import Iterable, Mapping
+from typing import Any, Literal, Unpack, overload
 
 from msgspec import UNSET, UnsetType
 
+from kvstore.api.rules import validation
 from kvstore.backends.arguments import normalize_comparison, normalize_operation, optional, to_seconds
 from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
-from kvstore.client.methods.overloads import TxnOptions
+from kvstore.client.methods.overloads import PatchOptions, TxnOptions
 from kvstore.client.methods.result_keys import with_namespace
 from kvstore.errors import Exists, NotFound
 from kvstore.process.unpatched import monotonic
@@ -29,6 +30,8 @@ from kvstore.values import (
     GetSet,
     Incr,
     MaybeVersioned,
+    PartialUpdate,
+    Patch,
     Put,
     Touch,
     TxnStep,
@@ -153,6 +156,85 @@ class AsyncAtomicOperations(ClientBase):
         operation = Append(key, value, ttl, content_type, if_match, fence)
         written: Written = await self._atomic_update(operation, w, idempotency_key, timeout, consistency)
         return written
+
+    @overload
+    async def patch(
+        self,
+        key: str,
+        value: Mapping[str, Any] | Data,
+        *,
+        return_document: Literal[True],
+        **options: Unpack[PatchOptions],
+    ) -> Value: ...
+    @overload
+    async def patch(
+        self,
+        key: str,
+        value: Mapping[str, Any] | Data,
+        *,
+        return_document: Literal[False] = False,
+        **options: Unpack[PatchOptions],
+    ) -> Written: ...
+    async def patch(
+        self,
+        key: str,
+        value: Mapping[str, Any] | Data,
+        *,
+        return_document: bool = False,
+        if_match: MaybeVersioned | str | UnsetType = UNSET,
+        fence: Fence | Fencing | None = None,
+        consistency: Consistency | None = None,
+        w: Count | None = None,
+        idempotency_key: str | None = None,
+        timeout: Duration | None = None,
+    ) -> Written | Value:
+        """Change some fields of a JSON document with a merge patch (RFC 7396). The key keeps its expiry time.
+
+        A weak or eventual patch needs no quorum. One node stores it and shows it in its own weak reads, and delivers it
+        later. The document then equals all its puts, deletes and patches in the order of time, so edits of different
+        fields all survive.
+
+        Args:
+            key: The key, which is created if it does not exist.
+            value: The patch, as a dict or as JSON text. None removes a field, a dict is merged into its field, and
+                any other value replaces the field. A patch may be nested 32 levels deep.
+            return_document: If True, return the new document. This needs the strong level.
+            if_match: Write only if the key has not changed since it was read. Pass the result of `get()` or a version
+                string. With `if_match=None` the key must not exist, and with `if_match="*"` the key must exist. Without
+                `if_match`, the write is unconditional.
+            fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
+                token is rejected if a later holder of the same lock has already used the key.
+            consistency: The consistency level: "strong", "weak" or "eventual". The default is that of the prefix's
+                policy, or else "strong". A client that has a level of its own always defaults to "strong". A call
+                with `idempotency_key` is always strong.
+            w: How many replicas must have the write on disk: a number, "quorum" or "all". A patch with more than one
+                is strong, and waits for at least a majority.
+            idempotency_key: Your own identifier for this write, 1 to 255 ASCII characters. If you repeat a write with
+                the same idempotency key within ten minutes, you get the first result and nothing is written again.
+            timeout: The time limit in seconds, including retries. The default is the client's timeout.
+
+        Returns:
+            The new version of the key, or with `return_document` the new value. The version of a weak or eventual patch
+                is provisional, and matches no condition.
+
+        Raises:
+            NotAnObject: The current value is not a JSON object.
+            TooLarge: The document would exceed 1 MiB, or a lower size limit.
+            VersionMismatch: The `if_match` condition does not hold.
+            Fenced: A later holder of the lock in `fence` has already used the key.
+            LockLost: The lock in `fence` is no longer held.
+            NotApplied: The write was rejected or the store was unavailable, and nothing was written.
+            OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
+        """
+        operation = Patch(key, value, if_match, fence)
+        if not return_document:
+            written: Written = await self._atomic_update(operation, w, idempotency_key, timeout, consistency)
+            return written
+        level = validation.level(consistency or "strong")
+        validation.require_strong("patch that returns the document", level, "written")
+        results = await self.txn([operation, Get(key)], w=w, idempotency_key=idempotency_key, timeout=timeout)
+        document: Value = results[1]
+        return document
 
     async def touch(
         self,
@@ -294,7 +376,7 @@ class AsyncAtomicOperations(ClientBase):
     @overload
     async def txn(
         self,
-        operations: Iterable[Put | Delete | Append],
+        operations: Iterable[Put | Delete | Append | Patch],
         compare: Iterable[Compare] = (),
         **options: Unpack[TxnOptions],
     ) -> list[Written]: ...
@@ -359,8 +441,8 @@ class AsyncAtomicOperations(ClientBase):
         consistency: Consistency | None = None,
     ) -> Any:
         normalized = normalize_operation(operation)
-        if not consistency and (self._consistency or not isinstance(operation, Incr | Append)):
-            consistency = "strong"  # Only the call itself or the prefix's policy may weaken an increment or an append.
+        if not consistency and (self._consistency or not isinstance(operation, PartialUpdate)):
+            consistency = "strong"  # Only the call itself or the prefix's policy may weaken such an operation.
         options = self._call_options(consistency, timeout, idempotency_key, w=w)
         store = await self._open_store()
         try:

@@ -15,7 +15,6 @@ from kvstore.client.methods.result_keys import with_namespace
 from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import BadRequest, KvstoreError, NotApplied, OutcomeUnknown, TooLarge
 from kvstore.values import (
-    Append,
     BatchStep,
     Consistency,
     Count,
@@ -23,8 +22,8 @@ from kvstore.values import (
     Delete,
     Duration,
     Get,
-    Incr,
     Operation,
+    PartialUpdate,
     Put,
     Value,
     Written,
@@ -73,7 +72,7 @@ class AsyncBatches(ClientBase):
         Args:
             operations: Up to 1,000 operations, with at most 16 MiB of values in total.
             consistency: The consistency level: "strong", "weak" or "eventual". The default is the client's level. A
-                batch with an `Incr` or an `Append` has the same default as `incr()`.
+                batch with an `Incr`, `Append` or `Patch` has the same default as `incr()`.
             r: How many replicas must respond: a number, "one", "local" (a majority at the node's site), "quorum" or
                 "all". The default is a majority at the strong level, and one at the others.
             max_staleness: The bound on staleness, as for `get()`. The batch must contain only gets. The `age` in each
@@ -97,11 +96,11 @@ class AsyncBatches(ClientBase):
         """
         operations = [*operations]
         if max_staleness is not None:
-            validation.require_only_gets(any(isinstance(each, Put | Delete | Incr | Append) for each in operations))
+            validation.require_only_gets(any(isinstance(each, Put | Delete | PartialUpdate) for each in operations))
         if (
             self._consistency
             and not consistency
-            and any(issubclass(kind, Incr | Append) for kind in set(map(type, operations)))
+            and any(issubclass(kind, PartialUpdate) for kind in set(map(type, operations)))
         ):
             consistency = "strong"
         options = self._call_options(consistency, timeout, idempotency_key, r=r, w=w)

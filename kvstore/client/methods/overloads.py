@@ -6,7 +6,9 @@ has no entry without a value. Each class lists the arguments of one method that 
 
 from typing import TypedDict
 
-from kvstore.values import Consistency, Count, Duration
+from msgspec import UnsetType
+
+from kvstore.values import Consistency, Count, Duration, Fence, Fencing, MaybeVersioned
 
 
 class TxnOptions(TypedDict, total=False):
@@ -39,3 +41,9 @@ class WatchOptions(TypedDict, total=False):
     snapshot: bool
     after: str | None
     max_outage: Duration | None
+
+
+class PatchOptions(TxnOptions, total=False):
+    if_match: MaybeVersioned | str | UnsetType
+    fence: Fence | Fencing | None
+    consistency: Consistency | None

@@ -10,7 +10,7 @@ import copy
 import os
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, Self, Unpack, cast, overload
@@ -26,7 +26,7 @@ from kvstore.client.locks.sync_locks import Election, Lock
 from kvstore.client.methods.batches import KeysAndValues, distinct_keys, values_by_key
 from kvstore.client.methods.history_gaps import GapHandler, GapReporter
 from kvstore.client.methods.keys import AsyncKeys
-from kvstore.client.methods.overloads import BatchOptions, ListingOptions, TxnOptions, WatchOptions
+from kvstore.client.methods.overloads import BatchOptions, ListingOptions, PatchOptions, TxnOptions, WatchOptions
 from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, encode_update
 from kvstore.client.mirrors import forks as mirror_forks
 from kvstore.client.mirrors.callbacks import OnChange, OnOwnThread
@@ -58,6 +58,7 @@ from kvstore.values import (
     HistoryEntry,
     Incr,
     Operation,
+    Patch,
     Put,
     RollbackStep,
     TxnStep,
@@ -143,7 +144,7 @@ class SyncKeys(ABC):
         @overload
         def txn(
             self,
-            operations: Iterable[Put | Delete | Append],
+            operations: Iterable[Put | Delete | Append | Patch],
             compare: Iterable[Compare] = (),
             **options: Unpack[TxnOptions],
         ) -> list[Written]: ...
@@ -156,7 +157,28 @@ class SyncKeys(ABC):
             self, operations: Iterable[TxnStep], compare: Iterable[Compare] = (), **options: Unpack[TxnOptions]
         ) -> list[Any]: ...
         def txn(self, *args: Any, **options: Any) -> Any: ...
+
+        @overload
+        def patch(
+            self,
+            key: str,
+            value: Mapping[str, Any] | Data,
+            *,
+            return_document: Literal[True],
+            **options: Unpack[PatchOptions],
+        ) -> Value: ...
+        @overload
+        def patch(
+            self,
+            key: str,
+            value: Mapping[str, Any] | Data,
+            *,
+            return_document: Literal[False] = False,
+            **options: Unpack[PatchOptions],
+        ) -> Written: ...
+        def patch(self, *args: Any, **options: Any) -> Any: ...
     else:
+        patch = _blocking(AsyncKeys.patch)
         txn = _blocking(AsyncKeys.txn)
 
     @_documented_by(AsyncKeys.update)

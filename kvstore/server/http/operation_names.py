@@ -7,7 +7,7 @@ so a change needs a line in the changelog.
 from collections.abc import Mapping
 
 from kvstore.api import paths
-from kvstore.api.operations import ATOMIC, DELETE, GET, PUT
+from kvstore.api.operations import ATOMIC, OPERATIONS
 from kvstore.server.http.handlers.admin.membership import STEPS
 from kvstore.server.metrics import NO_OPERATION
 
@@ -19,8 +19,8 @@ _MONITORING_PATHS = (
 """Probes, dashboards and clients poll these paths, so an idle cluster would seem busy if they counted as operations."""
 
 _NAMES: Mapping[str, Mapping[str, str]] = {
-    paths.KEYS: {spec.method: spec.name for spec in (GET, PUT, DELETE)},
-    **{spec.path: {spec.method: spec.name} for spec in ATOMIC},
+    paths.KEYS: {spec.method: spec.name for spec in OPERATIONS.values() if spec.path == paths.KEYS},
+    **{spec.path: {spec.method: spec.name} for spec in ATOMIC if spec.path != paths.KEYS},
     paths.LISTING: {"GET": "list", "DELETE": "delete prefix"},
     paths.COUNT: {"GET": "count"},
     paths.TXN: {"POST": "txn"},

@@ -82,6 +82,7 @@ _KEY_USES: dict[str, key_uses.FindKeyUse] = {
     "put": key_uses.of_put_or_delete,
     "delete": key_uses.of_put_or_delete,
     **{spec.name: key_uses.of_change if spec in CHANGES else key_uses.of_atomic_operation for spec in ATOMIC},
+    "patch": key_uses.of_patch,
     "listing": key_uses.of_listing,
     "count": key_uses.of_listing,
     "sweep": key_uses.of_prefix_delete,

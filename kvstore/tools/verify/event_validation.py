@@ -71,6 +71,8 @@ _SECONDS: Final = _Rule(lambda value: _NUMBER.is_valid(value) and value >= 0, "a
 _INTEGER: Final = _Rule(lambda value: type(value) is int, "an integer, without quotes")
 _STRING: Final = _Rule(lambda value: isinstance(value, str), "a string, in quotes")
 _LIST: Final = _Rule(lambda value: isinstance(value, list), "a list")
+_OBJECT: Final = _Rule(lambda value: isinstance(value, dict), "an object")
+_DOCUMENT: Final = _Rule(lambda value: isinstance(value, dict | None), "an object or null")
 _VERSION: Final = _Rule(lambda value: value is None or type(value) in (str, int), "a string, an integer or null")
 _DURATION: Final = _Rule(_is_duration, "a number of seconds, or a duration such as 10s")
 _CLAIMS: Final = _list_of(
@@ -120,6 +122,8 @@ _INVOCATION_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.EVENT: {("watcher",): _PROCESS},
     **dict.fromkeys((OperationKind.MIRROR_READ, OperationKind.BOUNDED_READ), _BOUND),
     OperationKind.REPEAT: {("value",): _STRING},
+    OperationKind.PATCH: {("value",): _OBJECT},
+    OperationKind.REPLACE: {("value",): _DOCUMENT},
     OperationKind.CHANGE: {("value",): _VALUES},
     OperationKind.POLICY: {("value",): _INTEGER},
     OperationKind.PLAN: {("value",): _INTEGER},
@@ -131,6 +135,7 @@ _INVOCATION_FIELDS: Final[Mapping[str, _RequiredFields]] = {
 _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.READ: {("value", "version"): _ANY},
     OperationKind.READ_ALL: {("value",): _LIST},
+    OperationKind.READ_DOCUMENT: {("value",): _DOCUMENT},
     OperationKind.AUDIT: {("value",): _LIST, ("balances",): _BALANCES},
     OperationKind.MIRROR_AUDIT: {("value",): _LIST, ("balances",): _BALANCES},
     OperationKind.EVENT: {**_VALUE, ("version",): _VERSION},

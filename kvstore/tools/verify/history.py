@@ -171,6 +171,12 @@ class OperationKind(StrEnum):
     """Read `key` at the consistency level `level` from `r` of `n` replicas. A success records `value` and `version`."""
     QUORUM_COUNT = "quorum-count"
     """Count the keys that have the prefix `key`, with the fields of a quorum read. A success records `value`."""
+    PATCH = "patch"
+    """Apply the merge patch `value`, which has no nested object, to the JSON document `key`."""
+    REPLACE = "replace"
+    """Put the object `value` as the JSON document `key`, or delete the document if `value` is null."""
+    READ_DOCUMENT = "read-document"
+    """Read the JSON document `key` after the delivery of all its writes. `value` is the object, or null."""
     TOUCH = "touch"
     """Remove the TTL of a key of quorum writes, which gives its value a new version."""
 

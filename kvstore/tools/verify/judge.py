@@ -12,6 +12,7 @@ from kvstore.tools.verify.checkers import (
     key_history,
     locks,
     mirrors,
+    patches,
     quorums,
     registers,
     sessions,
@@ -33,6 +34,7 @@ def _has_kind(*kinds: OperationKind) -> Callable[[Operation], bool]:
 
 CHECKERS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], CheckResult]]]] = (
     (_has_kind(OperationKind.ADD, OperationKind.READ_ALL), sets.check),
+    (_has_kind(*patches.WRITES, OperationKind.READ_DOCUMENT), patches.check),
     (_has_kind(OperationKind.INCREMENT, OperationKind.COUNT), counters.check),
     (_has_kind(*locks.LEASE_KINDS, OperationKind.FENCED_PUT), locks.check),
     (_has_kind(OperationKind.VOTE, OperationKind.RESULT), votes.check),
@@ -78,7 +80,7 @@ def judge(
         parts += [registers.check(history, initial=initial, budget=budget, progress=progress, explain=explain_register)]
     excused = weak_changes.excuse_losses(history)
     parts += [check(excused) for applies_to, check in CHECKERS if any(map(applies_to, history))]
-    if any(map(weak_changes.is_weak_change, history)):
+    if any(map(weak_changes.is_weak_change, history.of_kinds(OperationKind.ADD, OperationKind.INCREMENT))):
         parts += [weak_changes.check(history)]
     if not parts:
         reason = "there are no operations" if not len(history) else "there are no operations with a guarantee to check"

@@ -15,6 +15,7 @@ from kvstore.storage.file_modes import private_opener
 from kvstore.tools.verify.faults.schedule import KINDS, FaultSchedule
 from kvstore.tools.verify.history import History, OperationKind, Recorder
 from kvstore.tools.verify.plan import WORKLOADS, RunPlan
+from kvstore.tools.verify.workloads.patches import PatchWorkload
 from kvstore.tools.verify.workloads.quorums import QuorumWorkload
 from kvstore.tools.verify.workloads.weak_changes import WeakChangeWorkload
 from kvstore.tools.verify.workloads.worker import MemberClients, RunJournal, Workload, WorkloadClient
@@ -131,7 +132,9 @@ class LoadGenerator:
 
     def record_disk_loss(self, node: str) -> None:
         recorder = self.journal.recorder
-        for name in sorted({WeakChangeWorkload.name, QuorumWorkload.name}.intersection(self.plan.workloads)):
+        for name in sorted(
+            {WeakChangeWorkload.name, PatchWorkload.name, QuorumWorkload.name}.intersection(self.plan.workloads)
+        ):
             recorder.ok(recorder.begin(next(self.journal.numbers), OperationKind.DISK_LOSS, node, workload=name))
 
     def history(self) -> History:

@@ -17,6 +17,7 @@ from kvstore.tools.verify.workloads.keys import ConvergenceWorkload, CounterWork
 from kvstore.tools.verify.workloads.locks import LockWorkload, VoteWorkload
 from kvstore.tools.verify.workloads.mirrors import MirrorWorkload
 from kvstore.tools.verify.workloads.mixed import MixedWorkload
+from kvstore.tools.verify.workloads.patches import PatchWorkload
 from kvstore.tools.verify.workloads.quorums import QuorumWorkload
 from kvstore.tools.verify.workloads.sessions import SessionWorkload
 from kvstore.tools.verify.workloads.snapshots import SnapshotWorkload
@@ -40,6 +41,7 @@ _KINDS: tuple[type[Workload], ...] = (
     SnapshotWorkload,
     HistoryWorkload,
     WeakChangeWorkload,
+    PatchWorkload,
     MirrorWorkload,
     AtomicMirrorWorkload,
     QuorumWorkload,

@@ -188,7 +188,7 @@ class SqliteReader:
                     raise StorageError(f"Listing failed: {state.reason}. Read that key to repair it from its replicas.")
                 assert state.record is not None
                 entries.append(ScanEntry(row[0], state.record, size or 0, size is None))
-                value_bytes += entries[-1].size
+                value_bytes += entries[-1].size + len(state.record.marks)
             if len(rows) < step and not (rows and values and value_bytes >= value_bytes_max):
                 return ScanPage(entries, complete=True)
             start = successor(rows[-1][0])

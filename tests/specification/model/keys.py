@@ -1,14 +1,16 @@
 """Reads, writes and transactions. Every call on a single key is a transaction with one operation."""
 
+import json
 import re
 from dataclasses import dataclass, replace
 from typing import Any
 
 from tests.specification.model.state import BYTES, Change, Commit, Refused, Registration, Timeline, Version
+from tests.support.merge_patches import merge_patch
 
 PERMISSIONS = {
     **dict.fromkeys(("get", "compare"), ("read",)),
-    **dict.fromkeys(("put", "delete", "append", "touch"), ("write",)),
+    **dict.fromkeys(("put", "delete", "append", "patch", "touch"), ("write",)),
     **dict.fromkeys(("incr", "getset"), ("read", "write")),
 }
 
@@ -53,7 +55,7 @@ class Keys(Timeline):
     def transact(self, operations: list[Operation], level: str = "strong") -> list[Any]:
         """Apply all operations or none. Each sees the effects of those before it.
 
-        A weak increment or append has the effect of a strong one once it is delivered, but its version is provisional.
+        A weak change has the effect of a strong one once it is delivered, but its version is provisional.
         """
         invalid = [error for operation in operations for error in self._request_errors(operation, level)]
         if "NotAllowed" in invalid:  # The error reveals nothing about the keys.
@@ -84,7 +86,7 @@ class Keys(Timeline):
                 if operation.kind != "touch" and len(changes[key].value or b"") > self.state.size_limit(key):
                     refusals.append(Refused("TooLarge"))
             if operation.kind != "compare":
-                is_provisional = level != "strong" and operation.kind == "append"
+                is_provisional = level != "strong" and operation.kind in ("append", "patch")
                 results.append({"key": key} if is_provisional else self._result(operation, old, changes.get(key)))
         refusals += self.quota_refusals(operations, None if refusals else changes)
         if refusals:
@@ -165,9 +167,11 @@ class Keys(Timeline):
                 expires_at = old.expires_at if old and operation.keep_ttl else expires_at
             case "append":
                 value = (old.value if old else b"") + operation.value
+            case "patch":
+                value, content_type = _patched(operation, old), "application/json"
             case _:
                 value, content_type = _incremented(operation, old), "text/plain; charset=utf-8"
-        if old and operation.kind in ("append", "incr"):
+        if old and operation.kind in ("append", "incr", "patch"):
             content_type, expires_at = old.content_type, old.expires_at
         return replace(new, value=value, content_type=content_type, expires_at=expires_at)
 
@@ -223,3 +227,15 @@ def _incremented(operation: Operation, old: Change | None) -> bytes:
     if (operation.min is not None and number < operation.min) or (operation.max is not None and number > operation.max):
         raise Refused("OutOfRange", value=number - operation.by)
     return b"%d" % number
+
+
+def _patched(operation: Operation, old: Change | None) -> bytes:
+    """The documents of the rules have no spaces, and only numbers that Python prints unchanged."""
+    try:
+        document = json.loads(old.value) if old else {}
+    except ValueError:
+        document = None
+    if not isinstance(document, dict):
+        raise Refused("NotAnObject")
+    patched = merge_patch(document, json.loads(operation.value))
+    return json.dumps(patched, ensure_ascii=False, separators=(",", ":")).encode()

@@ -16,6 +16,8 @@ class Levels(Enum):
     """It runs at that level."""
     ANY_WITH_ONE_REPLICA = auto()
     """It runs at that level, but only with `w=1`. That is the rule for increments and appends."""
+    STRONG_ABOVE_ONE_REPLICA = auto()
+    """It runs at that level with `w=1`, and is otherwise raised to the strong level. That is the rule for patches."""
     RAISED_TO_STRONG = auto()
     """It accepts the counts of that level, but runs at the strong level, with at least a majority."""
     ONLY_STRONG = auto()
@@ -44,7 +46,8 @@ def quorum_of(levels: Levels, level: str | None, count: Count, n: int, takes_loc
         errors += ["QuorumTooSmall"] * (level == "strong") + ["BadRequest"] * (not takes_local)
     if errors:
         raise Refused(*errors)
-    return Quorum("strong", max(needed, majority)) if levels is Levels.RAISED_TO_STRONG else Quorum(level, needed)
+    is_raised = levels is Levels.RAISED_TO_STRONG or (levels is Levels.STRONG_ABOVE_ONE_REPLICA and needed > 1)
+    return Quorum("strong", max(needed, majority)) if is_raised else Quorum(level, needed)
 
 
 def require_replicas(quorum: Quorum, up: int, n: int) -> None:

@@ -21,6 +21,7 @@ CLASSES = {
     "touch": kvstore.Touch,
     "getset": kvstore.GetSet,
 }
+"""The operations that fit any value. A patch needs a document, so only patches.py draws one."""
 
 _VALUE = ("value", "content_type", "ttl")
 FIELDS = {
@@ -31,6 +32,7 @@ FIELDS = {
     "append": _VALUE,
     "touch": ("ttl",),
     "getset": (*_VALUE, "keep_ttl"),
+    "patch": ("value",),
 }
 """The arguments of each operation, besides its key, its condition and its fencing token."""
 AT_LIMIT_SHARE = 0.5
@@ -129,14 +131,14 @@ def in_other_types(dice: Dice, given: dict[str, Any]) -> dict[str, Any]:
     if ttl := given.get("ttl"):
         given = given | {"ttl": dice.one_of(ttl, ttl, timedelta(seconds=ttl), f"{ttl:g}s", f"{1000 * ttl:.0f}ms")}
     if (value := given.get("value")) is not None:
-        is_text = given["content_type"] and value.isascii()  # Without a content type, text would get its own.
+        is_text = given.get("content_type", True) and value.isascii()  # Without a content type, text would get its own.
         given = given | {"value": dice.one_of(value, value, bytearray(value), value.decode() if is_text else value)}
     return given
 
 
 def for_client(operation: Operation) -> Any:
     if operation.kind != "compare":
-        return CLASSES[operation.kind](**arguments(operation))
+        return CLASSES.get(operation.kind, kvstore.Patch)(**arguments(operation))
     match operation.condition:
         case Version(text=text):
             return kvstore.Compare(operation.key, version=text)

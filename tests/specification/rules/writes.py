@@ -51,7 +51,7 @@ class WriteRules(Machine):
         """Run an operation through the client method of the same name."""
         expected = self.predict(lambda: self.model.transact([operation], level or "strong")[0])
         options = self.level_options(level, "w" if operation.writes else "r") if level else {}
-        if operation.kind in ("incr", "append"):
+        if operation.kind in ("incr", "append", "patch"):
             options.pop("w", None)
         method = getattr(client or self.client, operation.kind)
         actual = self.call(method, **operations.in_other_types(self.dice, arguments(operation)), **options)

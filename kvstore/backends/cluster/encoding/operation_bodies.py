@@ -57,7 +57,7 @@ def operation_json[OperationT: BatchOperation](
         operation.fence = fence_text(step.fence)
     if spec.has_value:
         set_value(operation, to_bytes(step.value))
-        if step.content_type is not None:
+        if not spec.media_type and step.content_type is not None:
             operation.content_type = step.content_type
     elif isinstance(step, Get):
         return operation

@@ -60,7 +60,7 @@ def request_of(step: TxnStep, options: CallOptions, *, may_repeat: bool = False)
         query[name.replace("_", "-")] = str(value).lower()
     if spec.has_value:
         fields: Any = step
-        headers["Content-Type"] = fields.content_type or DEFAULT_CONTENT_TYPE
+        headers["Content-Type"] = spec.media_type or fields.content_type or DEFAULT_CONTENT_TYPE
         body = to_bytes(fields.value)
     # A write that is conditional on one version is safe to retry: once it is applied, that version never matches again.
     may_repeat = may_repeat or (isinstance(step.if_match, str) and step.if_match != "*")

@@ -37,7 +37,8 @@ def with_session(session: SessionVersions, request: Request, keys: Sequence[str]
     versions = [session.reserve(key.encode()) for key in keys]
     if request.change_id is not None:
         session.reserve_change(keys[0].encode())
-    if not request.path.startswith(KEYS) or versions[0] is None or session.waiting_change(keys[0].encode()):
+    is_atomic = request.method == "PATCH" or not request.path.startswith(KEYS)
+    if is_atomic or versions[0] is None or session.waiting_change(keys[0].encode()):
         return with_state(session, request)
     at_least = max(version_text(versions[0]), request.query.get("at-least", ""))
     request = replace(request, query={**request.query, "at-least": at_least})
@@ -84,6 +85,7 @@ def following_change(options: CallOptions, key: str) -> CallOptions:
         session = SessionVersions()
         if options.session is not None:  # It has no room for the change, and a strong read satisfies it.
             is_within_majority = options.r in ("one", 1, 2)  # The strong level may refuse these as too small.
+            # The client does not know how many replicas certainly include a majority of the node's site.
             r: Count | None = "all" if options.r == "local" else None if is_within_majority else options.r
             options = replace(options, consistency="strong", r=r, max_staleness_s=None)
     session.record_change(key.encode(), parse_version(options.at_least or ""))

@@ -1,6 +1,6 @@
-"""Remembers which nodes took a client's latest weak increments and appends, which may still wait in their outboxes.
+"""Remembers which nodes took a client's latest weak changes, which may still wait in their outboxes.
 
-Only that node lists a waiting change, and keeps a delete later than it. So those requests try that node first.
+Only that node lists a waiting change, and keeps a put or delete later than it. So those requests try that node first.
 """
 
 import math
@@ -24,6 +24,9 @@ class RecentChanges:
         self._newer: dict[str, _Change] = {}
         self._older: dict[str, _Change] = {}
         self._last_s = -math.inf
+
+    def __bool__(self) -> bool:
+        return bool(self._newer)
 
     def note(self, keys: Iterable[str], endpoint: str) -> None:
         self._last_s = now_s = waits.now_s()

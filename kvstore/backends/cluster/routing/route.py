@@ -26,6 +26,7 @@ from kvstore.api.paths import ELECTIONS, KEYS, LOCKS, VOTES
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
 
+_BLIND_WRITES = ("PUT", "DELETE")
 _READS = frozenset({"GET", "HEAD"})
 _INTERNAL_KEY_ROUTES = ((LOCKS, lock_key), (VOTES, vote_key), (ELECTIONS, lock_key))
 
@@ -56,7 +57,7 @@ def route_of(
         to_primary = "KV-Fence" in headers if is_read else query.get("consistency", "strong") == "strong"
         raw = path[len(KEYS) :]
         return Destination(
-            unquote_to_bytes(raw) if "%" in raw else raw.encode(), to_primary, to_primary and not is_read
+            unquote_to_bytes(raw) if "%" in raw else raw.encode(), to_primary, to_primary and method in _BLIND_WRITES
         )
     if path.startswith(ATOMIC_PATHS):
         return Destination(unquote_to_bytes(path.split("/", 3)[3]), query.get("consistency", "strong") == "strong")

@@ -34,6 +34,12 @@ def of_change(key: bytes, params: QueryParams, headers: Headers, index: Consiste
     return KeyUse((), (key,), (key,), has_range or has_key or _is_conditional(headers))
 
 
+def of_patch(key: bytes, params: QueryParams, headers: Headers, index: ConsistencyPolicies) -> KeyUse:
+    """A patch with a `w` above 1 is strong, so it does not wait in an outbox."""
+    use = of_change(key, params, headers, index)
+    return KeyUse((), (key,), () if params.writes_needed > 1 else (key,), use.needs_strong or params.return_document)
+
+
 def of_atomic_operation(key: bytes, params: QueryParams, headers: Headers, index: ConsistencyPolicies) -> KeyUse:
     return KeyUse((), (key,), needs_strong=True)
 

@@ -94,8 +94,17 @@ def require_json(headers: Headers) -> None:
         raise Problem("unsupported-media-type", detail)
 
 
+def require_patch_type(headers: Headers, media_type: str) -> None:
+    """Raise a 415 error unless a patch is declared as this type or as plain JSON (RFC 5789, section 2.2)."""
+    reject_content_encoding(headers)
+    content_type = headers.get(hdrs.CONTENT_TYPE, "")
+    if not (_is_json(content_type, media_type) or _is_json(content_type)):
+        detail = f"Unsupported media type {content_type!a:.80}. A patch needs Content-Type: {media_type}."
+        raise Problem("unsupported-media-type", detail, headers=f"Accept-Patch: {media_type}\r\n")
+
+
 @lru_cache(64)
-def _is_json(content_type: str) -> bool:
+def _is_json(content_type: str, media_type: str = "application/json") -> bool:
     name, *parameters = (piece.strip() for piece in content_type.lower().split(";"))
     charsets = [parameter for parameter in parameters if parameter.startswith("charset=")]
-    return name == "application/json" and all(charset.replace('"', "") == "charset=utf-8" for charset in charsets)
+    return name == media_type and all(charset.replace('"', "") == "charset=utf-8" for charset in charsets)

@@ -132,6 +132,7 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     snapshot: str = ""
     """NEW_SNAPSHOT to start a listing of one moment, the id of its snapshot to continue it, or else empty."""
     release: bool = False
+    return_document: bool = False
     change_id: str = ""
     retry_after_ms: int | None = None
     """The time since the first attempt of a weak or eventual change began, or None if the request is that attempt."""

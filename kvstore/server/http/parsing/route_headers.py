@@ -48,12 +48,13 @@ _LEASES = {
 }
 
 _HEADERS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
+    **{spec.path: {spec.method: _KEY_WRITE if spec in CHANGES else (*_KEY_WRITE, COPY)} for spec in ATOMIC},
     paths.KEYS: {
+        "PATCH": _KEY_WRITE,
         "GET": (*_CONDITIONS, *_SESSION, RENEWAL, TRACE),
         "PUT": (*_KEY_WRITE, COPY, RENEWAL, TRACE),
         "DELETE": (*_KEY_WRITE, COPY, TRACE),
     },
-    **{spec.path: {spec.method: _KEY_WRITE if spec in CHANGES else (*_KEY_WRITE, COPY)} for spec in ATOMIC},
     TOUCH.path: {TOUCH.method: (*_KEY_WRITE, COPY, RENEWAL)},
     paths.LISTING: {"GET": _SESSION, "DELETE": (IDEMPOTENCY_KEY,)},
     paths.TXN: {"POST": (IDEMPOTENCY_KEY, *_SESSION, REGISTRATION)},

@@ -36,6 +36,7 @@ _LABELED_WITH_RESULT: Final = (
     OperationKind.READ,
     OperationKind.WEAK_READ,
     OperationKind.READ_ALL,
+    OperationKind.READ_DOCUMENT,
     OperationKind.COUNT,
     OperationKind.RESULT,
     OperationKind.VOTE,

@@ -44,6 +44,7 @@ PROBES: Mapping[str, Callable[[AsyncClient, str], Awaitable[object]]] = {
     "watch": _watch,
     "snapshot": lambda client, key: client.count(key, snapshot=True),
     "weak-changes": lambda client, key: client.incr(key, consistency="weak"),
+    "patches": lambda client, key: client.patch(key, {}, consistency="weak"),
     "mirror": _mirror,
     "atomic-mirror": _mirror,
 }

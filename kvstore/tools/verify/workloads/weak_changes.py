@@ -38,7 +38,9 @@ class WeakChangeWorkload(RotatingKeyWorkload):
             self._pause = asyncio.ensure_future(self._drain_all(worker, PAUSE_S_MAX))
         if self._pause is not None:
             await self._pause
-        key = self.next_key()
+        await self.change(worker, self.next_key())
+
+    async def change(self, worker: WorkloadClient, key: str) -> None:
         level = worker.rng.choice(WEAK_LEVELS)
         if worker.rng.random() < 0.5:
             by = worker.rng.randint(1, BY_MAX)

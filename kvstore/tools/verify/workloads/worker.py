@@ -34,6 +34,7 @@ READS = (
     OperationKind.WEAK_READ,
     OperationKind.BOUNDED_READ,
     OperationKind.READ_ALL,
+    OperationKind.READ_DOCUMENT,
     OperationKind.COUNT,
     OperationKind.RESULT,
     OperationKind.INSPECT,

@@ -105,7 +105,11 @@ class QuorumRules(Senders, OverlapChecks, LocalQuorumChecks, RepeatChecks):
         return replace(call.operation, key=key, **guards.get(call.feature, {}))
 
     def _create_keys(self, attempts: list[Attempt]) -> None:
-        puts = [Operation("put", each.key, b"1") for attempt in attempts for each in attempt.operations]
+        puts = [
+            Operation("put", each.key, b"{}" if each.kind == "patch" else b"1")
+            for attempt in attempts
+            for each in attempt.operations
+        ]
         for start in range(0, len(puts), BATCH_OPERATIONS_MAX):
             self.settle()
             batch = puts[start : start + BATCH_OPERATIONS_MAX]
@@ -120,7 +124,8 @@ class QuorumRules(Senders, OverlapChecks, LocalQuorumChecks, RepeatChecks):
         up = n - len(stopped) if reads_range else self.store.replicas_up(attempt.operations[0].key, stopped)
 
         def predict() -> Quorum:
-            quorum = quorum_of(call.levels, attempt.level, attempt.count, n, call.takes_local)
+            count = "all" if attempt.count == "local" and _is_raised_by_client(call) else attempt.count
+            quorum = quorum_of(call.levels, attempt.level, count, n, call.takes_local)
             require_replicas(quorum, up, n)
             return quorum
 
@@ -160,8 +165,11 @@ def _folder(feature: str) -> str:
 def _levels_to_try(call: Call) -> tuple[str | None, ...]:
     if call.method in ("touch", "getset", "txn") and call.interface != "HTTP":  # They have no such argument.
         return (None,)
-    is_raised_by_client = call.feature == "a full session" and call.interface != "HTTP"
-    return LEVELS[2:] if is_raised_by_client else LEVELS
+    return LEVELS[2:] if _is_raised_by_client(call) else LEVELS
+
+
+def _is_raised_by_client(call: Call) -> bool:
+    return call.feature == "a full session" and call.interface != "HTTP"
 
 
 def _check_refusal(call: Call, expected: Refused, result: Result, detail: str, *, has_majority: bool) -> None:

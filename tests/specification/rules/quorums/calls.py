@@ -9,12 +9,14 @@ from tests.specification.model.quorums import Count, Levels
 GET, PUT, DELETE = Operation("get", ""), Operation("put", "", b"2", "application/json"), Operation("delete", "")
 INCR, APPEND = Operation("incr", ""), Operation("append", "", b"2")
 TOUCH, GETSET = Operation("touch", "", ttl=10_000.0), Operation("getset", "", b"2")
+PATCH = Operation("patch", "", b'{"a":2}')
 RANGE_METHODS = ("list", "pages", "count", "delete_prefix")
 ROUTES = {
     "get": "GET /v1/kv/{key}",
     "exists": "HEAD /v1/kv/{key}",
     "put": "PUT /v1/kv/{key}",
     "delete": "DELETE /v1/kv/{key}",
+    "patch": "PATCH /v1/kv/{key}",
     "list": "GET /v1/kv",
     "count": "GET /v1/count",
     "delete_prefix": "DELETE /v1/kv",
@@ -58,6 +60,8 @@ class Call:
             return Levels.ONLY_STRONG
         if self.feature in ("an idempotency key", "a full session"):
             return Levels.RAISED_TO_STRONG
+        if self.operation == PATCH:
+            return Levels.STRONG_ABOVE_ONE_REPLICA
         return Levels.ANY_WITH_ONE_REPLICA if self.operation in (INCR, APPEND) else Levels.ANY
 
 
@@ -81,7 +85,7 @@ def _through(interface: str, *calls: Call) -> list[Call]:
     return [replace(call, interface=interface) for call in calls]
 
 
-_ON_ONE_KEY = [Call(each.kind, each) for each in (GET, PUT, DELETE, INCR, APPEND, TOUCH, GETSET)]
+_ON_ONE_KEY = [Call(each.kind, each) for each in (GET, PUT, DELETE, INCR, APPEND, PATCH, TOUCH, GETSET)]
 _IN_SESSIONS = [*_ON_ONE_KEY, Call("exists", GET), Call("txn", PUT, keys=2)]
 _JSON = [Call("get_json", GET), Call("put_json", PUT)]
 _ON_RANGES = [

@@ -147,7 +147,7 @@ class Senders(HttpClient):
             "at-least": self._version_of(attempt) if call.feature == "at_least" else None,
         }
         headers = {
-            "Content-Type": operation.content_type,
+            "Content-Type": "application/merge-patch+json" if call.method == "patch" else operation.content_type,
             "If-Match": operation.condition and "*",
             "KV-Fence": operation.fence and documents.fence_header(operation.fence),
             "KV-Session": full_session() if call.feature == "a full session" else None,

@@ -24,20 +24,27 @@ from kvstore.cluster.model.operations import (
     AddAction,
     AppendAction,
     AtomicOperation,
+    GetAction,
     InvalidValue,
     OperationFailed,
     OperationResult,
+    PatchAction,
     SetAction,
 )
 from kvstore.cluster.model.requests import Conflict, InvalidFence
 from kvstore.cluster.transactions.outcomes import TxnCompleted, TxnKeyReused
+from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.handlers.commands.refusals import problem_of
 from kvstore.server.http.handlers.commands.rejected_retries import Replay
 from kvstore.server.http.handlers.commands.retry_keys import operation_request_id
 from kvstore.server.http.handlers.commands.submitter import command_of, explained, run
-from kvstore.server.http.handlers.keys.operation_fields import check_weak_change
+from kvstore.server.http.handlers.keys.operation_fields import (
+    asks_for_more_replicas,
+    check_weak_change,
+    require_supported,
+)
 from kvstore.server.http.parsing.conditions import fence_from_headers, queue_ticket_from_headers, write_condition
-from kvstore.server.http.parsing.media_types import content_type_to_store
+from kvstore.server.http.parsing.media_types import content_type_to_store, require_patch_type
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.responses.failures import RETRY_WITH_SAME_KEY, RETRY_WITHOUT_KEY, failure_problem
@@ -52,6 +59,8 @@ type Respond = Callable[[RequestContext, Command, Any], Response]
 
 async def parse_action(spec: OperationSpec[Any], context: RequestContext) -> Action:
     """Read the request body, and build the operation's action. Invalid headers are rejected before the body is read."""
+    if spec.media_type:
+        require_patch_type(context.request.headers, spec.media_type)
     content_type = content_type_to_store(context.request.headers) if spec.has_value else ""
     body = await context.read_body(context.service.value_bytes_max if spec.has_value or spec.integers else 0)
     if body and spec.integers and not spec.has_value:
@@ -68,22 +77,35 @@ async def serve(spec: OperationSpec[Any], context: RequestContext) -> Response:
 
 async def write(context: RequestContext, action: Action) -> Response:
     """Run an atomic operation on the key in the request's path, if the conditions in the request's headers hold."""
+    require_supported(context.service.view, action)
     command = _command_of(context, action)
-    if isinstance(action, AddAction | AppendAction):
+    if isinstance(action, AddAction | AppendAction | PatchAction):
         check_weak_change(action, context.params)
     elif command.retry_key is None or not isinstance(action, SetAction):
         validation.require_strong("change that depends on the value", command.level, "written")
-    if command.retry_key is not None:
+    if command.retry_key is not None and command.kind is Kind.OPERATION:
         command.change_operation(request_id=operation_request_id(command.retry_key, command.operations[0][1]))
     return response(context, command, await run(context, command))
 
 
 def _command_of(context: RequestContext, action: Action) -> Command:
+    if (
+        type(action) is PatchAction
+        and context.params.level is not Level.STRONG
+        and asks_for_more_replicas(context.params)
+    ):
+        context.upgrade_to_strong()
     headers, params = context.request.headers, context.params
     condition, preconditions = write_condition(headers, params.level)
     fence, ticket = fence_from_headers(headers, params.level, is_read=False), queue_ticket_from_headers(headers)
     operation = AtomicOperation(action, condition, None, fence, params.ttl_ms, ticket or 0)
-    return command_of(context, Kind.OPERATION, [(context.name, operation)], preconditions)
+    if not params.return_document:
+        return command_of(context, Kind.OPERATION, [(context.name, operation)], preconditions)
+    validation.require_strong("patch that returns the document", params.level, "written")
+    if (access := context.service.access) is not None:
+        access.require(context.caller, Permission.READ, context.name, None)
+    operations = [(context.name, operation), (context.name, AtomicOperation(GetAction()))]
+    return command_of(context, Kind.TRANSACTION, operations, preconditions)
 
 
 async def look_up(spec: OperationSpec[Any], context: RequestContext) -> Replay:
@@ -109,14 +131,17 @@ def response(context: RequestContext, command: Command, outcome: Any) -> Respons
     key, operation = command.operations[0]
     view, action = context.service.view, operation.action
     assert action is not None
+    reads: list[OperationResult] = []
     if command.is_weak_change:
         result, acks, replayed = _weak_result(context, command, outcome), 1, REPLAYED * command.is_replay
         headers = f"KV-Receipt: {format_receipt(view, command.level, 1, 1, result.replicas)}{ESTIMATE}\r\n{replayed}"
     else:
-        (result,) = results_of(context, command, outcome)
+        result, *reads = results_of(context, command, outcome, [{}] * len(command.operations))
         acks, headers = len(outcome.replicas), success_headers(context, command, outcome)
     fields = result_fields(key, action, result) | {"consistency": command.level, "acks": acks}
     fields["replicas"] = view.topology.n
+    if reads and (document := reads[0].returned_value) is not None:
+        fields["document"] = Raw(document.value or b"null")
     return json_response(fields, headers=headers if operation.deletes else f'ETag: "{fields["version"]}"\r\n{headers}')
 
 

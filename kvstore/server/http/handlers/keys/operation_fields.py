@@ -11,16 +11,19 @@ from kvstore.api.operations import OPERATIONS, Operands, OperationSpec
 from kvstore.api.rules import validation
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level, LocalQuorum
-from kvstore.cluster.model.operations import Action, AddAction, AtomicOperation
+from kvstore.cluster.model.operations import Action, AddAction, AtomicOperation, PatchAction
 from kvstore.cluster.model.requests import ALWAYS, IF_ABSENT, Condition, FencingToken
 from kvstore.server.http.access.authorization import permissions_of
 from kvstore.server.http.parsing.conditions import parse_fence, parse_if_match
 from kvstore.server.http.parsing.parameters import QueryParams, parse_field, parse_ttl
+from kvstore.server.http.responses.failures import require_upgraded_members
+from kvstore.server.member.cluster_view import ClusterView
 
 
 def _own_fields(spec: OperationSpec[Any]) -> set[str]:
     """Return the JSON fields of an operation, besides `op`, `key`, `if_match`, `create` and `fence`."""
-    return {*(("value", "value_base64", "content_type") if spec.has_value else ()), *spec.integers, *spec.options}
+    value = ("value", "value_base64", *(() if spec.media_type else ("content_type",)))
+    return {*(value if spec.has_value else ()), *spec.integers, *spec.options}
 
 
 PERMISSIONS = {op: permissions_of(spec) for op, spec in OPERATIONS.items()}
@@ -30,7 +33,7 @@ _FORBIDDEN_FIELDS = {op: tuple(sorted(_ALL_FIELDS - _own_fields(spec))) for op, 
 
 
 def parse_atomic(operation: BatchOperation, level: Level, value_bytes_max: int) -> AtomicOperation:
-    """Validate an operation of a transaction, or an increment or append of a batch. Raises BadRequest."""
+    """Validate an operation of a transaction, or a change of a batch. Raises BadRequest."""
     spec = OPERATIONS[operation.op]
     reject_fields(operation, _FORBIDDEN_FIELDS[spec.name])
     if spec.required and getattr(operation, spec.required) is UNSET:
@@ -48,15 +51,26 @@ def parse_atomic(operation: BatchOperation, level: Level, value_bytes_max: int) 
     return AtomicOperation(action, condition, None, parse_fence_field(operation, level), ttl_ms)
 
 
+def require_supported(view: ClusterView, action: Action | None) -> None:
+    """Raise Problem if a member runs a release that cannot decode the action."""
+    if type(action) is PatchAction:
+        require_upgraded_members(view, "a patch")
+
+
+def asks_for_more_replicas(params: QueryParams) -> bool:
+    """Return True if a change has a `w` above 1. A default `w` does not apply. Raises BadRequest for `local`."""
+    if "w" not in params.named and params.follows_policy:
+        return False
+    if type(params.writes_needed) is LocalQuorum:
+        raise validation.no_local_quorum("w", "an increment, append or patch")
+    return params.writes_needed > 1
+
+
 def check_weak_change(action: Action | None, params: QueryParams) -> None:
-    """Raise NeedsStrong if an increment or append has an option that does not work at the request's level."""
+    """Raise NeedsStrong if a change has an option that does not work at the request's level."""
     if type(action) is AddAction and (action.minimum or action.maximum):
         validation.require_strong("counter with min or max", params.level, "written")
-    if "w" not in params.named and params.follows_policy:  # A default `w` does not apply.
-        return
-    if type(params.writes_needed) is LocalQuorum:
-        raise validation.no_local_quorum("w", "an increment or append")
-    if params.writes_needed > 1:
+    if asks_for_more_replicas(params):
         validation.require_strong("change with w above 1", params.level, "written")
 
 

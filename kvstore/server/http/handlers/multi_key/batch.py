@@ -13,6 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX, BATCH_BYTES_MAX
+from kvstore.api.operations import PATCH
 from kvstore.api.rules import validation
 from kvstore.api.rules.size_limits import check_sent
 from kvstore.cluster.commands.batches import Batch, BulkSubmitter, run_batch
@@ -38,6 +39,7 @@ from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.failures import require_upgraded_members
 from kvstore.server.http.responses.receipts import batch_receipt, flag_fields, proven_age_field, site_field
 from kvstore.server.http.responses.response import Response, json_response
 from kvstore.server.stats.key_sample import KEY_READ, KEY_WRITE
@@ -95,10 +97,12 @@ async def post_batch(context: RequestContext) -> Response:
     context.reparse_query()
     if context.params.max_staleness_s is not None:
         _check_bounded(context, operations)
+    if not context.service.view.gate.is_open and any(summarize(each).op == PATCH.name for each in operations):
+        require_upgraded_members(context.service.view, PATCH.noun)
     is_weak_by_default = context.params.level is not Level.STRONG and "consistency=" not in context.query
     is_weak_by_default &= not context.params.follows_policy
     if is_weak_by_default and any(summarize(operation).op in CHANGE_NAMES for operation in operations):
-        context.upgrade_to_strong()  # The node's default level never weakens an increment or an append.
+        context.upgrade_to_strong()  # The node's default level never weakens a change.
     context.count_operations(len(operations))
     service, params, author = context.service, context.params, Author(context.caller.name, exempt_policies=exempted)
     batch = Batch(Kind.BULK, [], params.level, params.writes_needed, params.timeout_s, author)

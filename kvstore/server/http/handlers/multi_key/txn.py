@@ -24,7 +24,7 @@ from kvstore.server.http.handlers.commands.rejected_retries import Replay
 from kvstore.server.http.handlers.commands.submitter import command_of, run
 from kvstore.server.http.handlers.keys import atomic_operations
 from kvstore.server.http.handlers.keys.atomic_operations import JsonObject
-from kvstore.server.http.handlers.keys.operation_fields import PERMISSIONS, parse_atomic, parse_value
+from kvstore.server.http.handlers.keys.operation_fields import PERMISSIONS, parse_atomic, parse_value, require_supported
 from kvstore.server.http.parsing.conditions import IF_EXISTS, parse_if_match
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.parsing.parameters import parse_field
@@ -54,6 +54,8 @@ async def post_txn(context: RequestContext) -> Response:
     """Run a transaction, and respond with one result for each operation. Comparisons have no result."""
     validation.require_strong("transaction", context.params.level, "written")
     edits, locations = await _parse_request(context, context.service.value_bytes_max)
+    for _, edit in edits:
+        require_supported(context.service.view, edit.action)
     if context.has_consistency_policies:
         context.apply_policies(KeyUse(writes=[key for key, edit in edits if edit.writes], needs_strong=True))
     context.count_operations(len(edits))

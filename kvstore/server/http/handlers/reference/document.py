@@ -34,8 +34,9 @@ def build_document(value_bytes_max: int, n: int, partitions: int) -> JsonObject:
     template["components"]["schemas"] |= request_body_schemas()
     template["components"]["responses"] = {"Problem": {"use": "problem"}}
     for spec in ATOMIC:
-        path = spec.path + "{key}"
-        template["paths"][path] = _atomic_path_item(spec, template["paths"][path]["post"])
+        item = template["paths"][spec.path + "{key}"]
+        item.setdefault("parameters", [{"use": "rest of path", "name": "key"}])
+        item[spec.method.lower()] = _atomic_operation(spec, item[spec.method.lower()])
     template["paths"] = {path: _path_item(item) for path, item in template["paths"].items()}
     document: JsonObject = _expand(template, parts)
     _list_other_headers(document)
@@ -54,16 +55,18 @@ def _list_other_headers(document: JsonObject) -> None:
             item[method]["x-headers"] = [str(name) for name in accepted if name.lower() not in described]
 
 
-def _atomic_path_item(spec: OperationSpec[Any], texts: JsonObject) -> JsonObject:
-    """Return the template of an atomic operation's path."""
+def _atomic_operation(spec: OperationSpec[Any], texts: JsonObject) -> JsonObject:
+    """Return the template of an atomic operation."""
     headers = ("write if match", "write if none match", "write if unmodified", "write fence", "write turn")
-    post = {"operationId": spec.name, "tags": ["Atomic operations and transactions"], "query": spec.name} | texts
-    post["parameters"] = [{"use": name} for name in (*headers, "idempotency key")]
-    if spec.has_value:
-        post["requestBody"] = {"content": {"use": "any media type"}}
+    operation = {"operationId": spec.name, "tags": ["Atomic operations and transactions"], "query": spec.name} | texts
+    operation["parameters"] = [{"use": name} for name in (*headers, "idempotency key")]
+    if spec.media_type:
+        operation["requestBody"] = {"required": True, "content": {spec.media_type: {"schema": {"type": "object"}}}}
+    elif spec.has_value:
+        operation["requestBody"] = {"content": {"use": "any media type"}}
     response = "incremented" if spec.result == "number" else "edited"
-    post["responses"] = {"200": {"use": response}}
-    return {"parameters": [{"use": "rest of path", "name": "key"}], "post": post}
+    operation["responses"] = {"200": {"use": response}}
+    return operation
 
 
 def _path_item(template: JsonObject) -> JsonObject:
