@@ -94,8 +94,8 @@ func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
 	query, _ := url.ParseQuery(rawQuery)
 	isRead := r.Method == "GET" || r.Method == "HEAD" || query.Has("max-staleness")
 	isWrite := !isRead && !strings.HasPrefix(r.Path, "/v1/locks/")
-	mayRepeat := !isWrite || strings.HasPrefix(r.Path, "/v1/kv/") // Repeating a put or a delete gives the same value.
-	isChange := strings.HasPrefix(r.Path, "/v1/incr/") || strings.HasPrefix(r.Path, "/v1/append/")
+	mayRepeat := !isWrite || strings.HasPrefix(r.Path, "/v1/kv/") // Repeating a put, patch or delete gives the same value.
+	isChange := r.Method == "PATCH" || strings.HasPrefix(r.Path, "/v1/incr/") || strings.HasPrefix(r.Path, "/v1/append/")
 	hasOwnKey := header.Get("Idempotency-Key") != ""
 	hasKey := hasOwnKey || isWrite && query.Get("consistency") != "weak" && query.Get("consistency") != "eventual"
 	id, err := uuid7()

@@ -38,8 +38,8 @@ async function request(method, path, { headers = {}, body, waitS = 0, session, s
   const target = `${path}${path.includes("?") ? "&" : "?"}timeout=${TIMEOUT_S}s`;
   const isRead = ["GET", "HEAD"].includes(method) || /[?&]max-staleness=/.test(path);
   const isWrite = !isRead && !path.startsWith("/v1/locks/");
-  const mayRepeat = !isWrite || path.startsWith("/v1/kv/"); // Repeating a put or a delete gives the same value.
-  const isChange = /^\/v1\/(incr|append)\//.test(path);
+  const mayRepeat = !isWrite || path.startsWith("/v1/kv/"); // Repeating a put, patch or delete gives the same value.
+  const isChange = method === "PATCH" || /^\/v1\/(incr|append)\//.test(path);
   const hasOwnKey = headers.has("Idempotency-Key");
   let hasKey = hasOwnKey || (isWrite && !/[?&]consistency=(weak|eventual)(&|$)/.test(path));
   const id = randomUUIDv7();

@@ -40,6 +40,8 @@ class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """True if this put changes only the TTL, because it combines several touch operations."""
     request_id: RequestId | None = None
     """Identifies the write across retries, so that it is applied at most once (protocol/writes/retries.py)."""
+    ancestry: Ancestry | None = None
+    """The ancestry of the new record, if this conditional put combines several patches."""
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the key's new record after this put, or None if the put cannot be applied to the current record
@@ -55,8 +57,9 @@ class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
             if highest_fence_seen(base, self.fence) > self.fence.number or exceeds_fence_limit(base, self.fence):
                 return None
             fences = merge_fences(fences, {self.fence.lock: self.fence.number})
-        record = Record(ballot, ballot, False, self.value, self.content_type, self.expires_at_ms, fences)
-        return record.derived_from(base, self.now_ms, keeps_value=self.keeps_value) if self.condition.kind else record
+        record = Record(ballot, ballot, False, self.value, self.content_type, self.expires_at_ms, fences, self.ancestry)
+        is_derived = self.condition.kind and self.ancestry is None
+        return record.derived_from(base, self.now_ms, keeps_value=self.keeps_value) if is_derived else record
 
     def conflict(self, committed: Record | None, replicas: tuple[str, ...]) -> Conflict:
         """Return the Conflict that explains why the put was not applied to the `committed` record.

@@ -84,7 +84,7 @@ class PatchAction(Struct, frozen=True, array_like=True, tag=6):
 
     def followed_by(self, others: Sequence[PatchAction]) -> PatchAction:
         more = tuple((other.version, other.value) for other in others)
-        return replace(self, bytes_max=max(each.bytes_max for each in (self, *others)), more=more)
+        return replace(self, more=more)
 
 
 Action = GetAction | SetAction | AddAction | AppendAction | TouchAction | PatchAction

@@ -33,7 +33,7 @@ type Node = dict[str, Node] | Raw
 """A JSON value: a decoded object, or the text of anything."""
 
 
-class Mark(Struct, array_like=True, omit_defaults=True, gc=False):
+class Mark(Struct, array_like=True, gc=False):
     """The versions of one path of a document."""
 
     replaced: int = NONE

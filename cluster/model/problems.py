@@ -22,7 +22,7 @@ class StoreProblem(Struct, frozen=True, omit_defaults=True):
 
 
 class DroppedKey(Struct, frozen=True):
-    """The weak increments and appends of one key that a member has dropped, with the last reason and time."""
+    """The weak changes of one key that a member has dropped, with the last reason and time."""
 
     key: bytes
     requests: int

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.model.changes import READ_BACK, Compute, PutChange, is_plain_put
-from kvstore.cluster.model.operations import AtomicOperation, OperationResult, PatchAction, is_touch_only
+from kvstore.cluster.model.operations import AtomicOperation, is_touch_only
 from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
 from kvstore.cluster.protocol.prepared import PreparedBallot
@@ -108,7 +108,7 @@ def coalesce_operations(
 
     The operations are applied to the cached record `prepared.base`, which must not have expired. If the key turns out
     to hold another record, the operations are passed to `requeue`. Return None if not even the first write can be
-    combined. Patches are combined only with each other, because a put would lose their marks.
+    combined.
     """
     assert prepared.base is not None
     base = prepared.base
@@ -117,7 +117,6 @@ def coalesce_operations(
     def is_eligible(change: Change | Compute) -> bool:
         return (
             type(change) is AtomicOperation
-            and (not operations or (type(change.action) is PatchAction) == (type(operations[0].action) is PatchAction))
             and not (change.condition.kind or change.fence or change.request_id)
             and not record.is_expired(change.now_ms)
         )
@@ -135,18 +134,17 @@ def coalesce_operations(
         return None
     run = list(writes[: len(operations)])
     if_unchanged = Condition(ConditionKind.IF_VERSION, base.version)
-    put: PutChange | AtomicOperation
-    if patches := [operation.action for operation in operations if type(operation.action) is PatchAction]:
-        put = AtomicOperation(patches[0].followed_by(patches[1:]), if_unchanged, now_ms=operations[0].now_ms)
-    else:
-        is_touch = is_touch_only(operations)
-        put = PutChange(record.value, record.content_type, if_unchanged, record.expires_at_ms, keeps_value=is_touch)
+    put = PutChange(
+        record.value, record.content_type, if_unchanged, record.expires_at_ms, keeps_value=is_touch_only(operations)
+    )
+    if record.marks:
+        put = replace(put, ancestry=record.ancestry)
 
     def report(outcome: ChangeOutcome) -> None:
         before: Record | None = base
         if type(outcome) is Conflict:
             requeue(run)
-        elif not isinstance(outcome, WriteOk | OperationResult):
+        elif type(outcome) is not WriteOk:
             _report_each(run, outcome)
         else:
             for position, (write, operation) in enumerate(zip(run, operations, strict=True), 1):

@@ -306,7 +306,7 @@ class ClusterView:
         serves_alone = self._cluster.health.serves_weak_alone and self._not_serving_reason() is None
         reasons = [*(() if serves_alone else self._own_health_problems()), *self._lifecycle_problems()]
         if self._cluster.outbox.is_full():
-            reasons.append("outbox full: this node rejects weak increments and appends until it has delivered others")
+            reasons.append("outbox full: this node rejects weak changes until it has delivered others")
         return reasons
 
     def _lifecycle_problems(self) -> list[str]:

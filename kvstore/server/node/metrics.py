@@ -218,7 +218,7 @@ def kvstore_quota_limit(node: NodeParts) -> ValuesByLabel:
 
 
 @gauge(
-    "The number of weak writes that this node stores for later delivery, including increments and appends. These are "
+    "The number of weak writes that this node stores for later delivery, including changes. These are "
     "its hints, displaced writes and the changes in its outbox. A write from the first 0.6 s of a partition may have "
     "no hint and is not counted, but anti-entropy delivers it."
 )
@@ -403,7 +403,7 @@ def kvstore_superseded_writes(node: NodeParts) -> float:
 
 
 @counter(
-    "The number of acknowledged weak increments and appends that came too late or did not fit their key. The node "
+    "The number of acknowledged weak changes that came too late or did not fit their key. The node "
     "logs up to 100 of them a second."
 )
 def kvstore_dropped_changes(node: NodeParts) -> float:

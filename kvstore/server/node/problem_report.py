@@ -132,7 +132,7 @@ def _delivery_problems(node: NodeParts) -> Iterator[StoreProblem]:
         cause = f"Unreplicated writes: {name} may hold the only copy of {count:,} of its weak writes."
         yield Kind.UNREPLICATED_WRITES.problem(cause, member=name)
     if cluster.outbox.is_full():
-        yield Kind.OUTBOX_FULL.problem(f"Outbox full: {name} rejects weak increments and appends.", member=name)
+        yield Kind.OUTBOX_FULL.problem(f"Outbox full: {name} rejects weak changes.", member=name)
 
 
 def _security_problems(config: NodeConfig, node: NodeParts, http: HttpService) -> Iterator[StoreProblem]:

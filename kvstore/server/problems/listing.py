@@ -114,7 +114,7 @@ def _dropped_changes(facts: ClusterFacts, permissions: PermissionSet) -> Iterato
             keys = ", ".join(f"{drop.key.decode()!r} ({drop.reason})" for drop in visible[-NAMED_KEYS_MAX:])
             yield Kind.CHANGES_DROPPED.problem(
                 f"Weak changes dropped: {name} did not apply at least {sum(drop.requests for drop in visible):,} of "
-                f"the increments and appends that it had acknowledged, most recently for {keys}.",
+                f"the changes that it had acknowledged, most recently for {keys}.",
                 f'Correct the values if needed. For details, search the log of {name} for "Dropped a weak increment".',
                 member=name,
             )

@@ -4,6 +4,8 @@ import msgspec
 import pytest
 
 from kvstore.cluster.membership.steps import SetReplicas
+from kvstore.cluster.model.changes import ReadBack
+from kvstore.cluster.model.operations import PatchAction
 from kvstore.cluster.protocol.messages.locks import LockStep
 from kvstore.cluster.protocol.messages.replication import AcceptedMany, PromisedMany, Refused, Unhealthy
 
@@ -20,6 +22,8 @@ REFUSED = Refused(9, 5, 5, False)
         ),
         ([19, [1], None, {1: [23, 9, 5, 5, False]}], PromisedMany([1], None, {1: REFUSED})),
         ([42, b"\0lock/a", b"t", True, 5, 1, [2, 3]], LockStep(b"\0lock/a", b"t", True, 5, 1, (2, 3))),
+        ([3, False, 0, None, 7], ReadBack(marks_up_to=7)),
+        ([6, b"{}", 100, 5, [[6, b"{}"]]], PatchAction(b"{}", 100, 5, ((6, b"{}"),))),
     ],
 )
 def test_pinned_message_is_decoded(fields, message):

@@ -35,7 +35,7 @@ class PatchRules(WriteRules):
         patch = self._patch(self._document_key())
         if self.dice.chance(0.3):
             patch = replace(patch, condition=draw_condition(self.dice, self.model, patch.key))
-        self.run_alone(patch, self.dice.one_of(None, None, self.session()))
+        self.run_alone(patch, self.dice.one_of(None, None, self.succeed(self.client.session)))
 
     @step("Client.patch", weight=3)
     def patch_and_return_the_document(self):

@@ -32,7 +32,7 @@ class KeyUse(Struct, frozen=True, gc=False):
     reads: Collection[bytes] = ()
     writes: Collection[bytes] = ()
     changes: Collection[bytes] = ()
-    """Those of `writes` that are incremented or appended to. The node's default level does not apply to them."""
+    """Those of `writes` that get an increment, append or patch. The node's default level does not apply to them."""
     needs_strong: bool = False
     """True if the request has a feature that works only at the strong level, such as a condition."""
     is_listing: bool = False
@@ -109,7 +109,11 @@ def _refusal(rule: Demand, policy: Policy, params: QueryParams, is_change: bool,
     name, needed = rule.prefix, replicas_required(policy, n)
     is_weak = "consistency" in params.named and params.level is not Level.STRONG
     if is_weak and (is_change or policy.writes_need == "strong"):
-        kind = "increment or append is stored on only one node at first" if is_change else "write does not meet that"
+        kind = (
+            "increment, append or patch is stored on only one node at first"
+            if is_change
+            else "write does not meet that"
+        )
         return NeedsStrong(
             f"Strong consistency required: {rule}, and a weak or eventual {kind}. Nothing was written. "
             "Retry at the strong level.",

@@ -59,7 +59,7 @@ async def require_seen(context: RequestContext, key: bytes) -> None:
 
 
 async def follow_changes(context: RequestContext, session: SessionVersions, keys: Iterable[bytes]) -> None:
-    """Make a read wait until the session's weak increments and appends of these keys are delivered. Raises Problem."""
+    """Make a read wait until the session's weak changes of these keys are delivered. Raises Problem."""
     params, wait = context.params, context.service.cluster.pipeline.sessions.wait_for_changes
     try:
         left_s = await wait(

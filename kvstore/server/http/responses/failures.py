@@ -76,7 +76,7 @@ def failure_problem(
             return _unavailable_problem(outcome, verb, no_change)
         case OutboxFull():
             detail = (
-                "Outbox full: this node has no space for more weak increments and appends until it has delivered the "
+                "Outbox full: this node has no space for more weak changes until it has delivered the "
                 "waiting ones. Nothing was written. Bring the missing nodes back."
             )
             return Problem("quorum-unavailable", detail, outcome=no_change, needed=1, got=0, outbox_full=True)
