@@ -994,7 +994,7 @@ MUTANTS = (
         "A put from a cut-off node removes later edits.",
         lambda: [patch.object(changes, "beneath_patches", lambda *_: None)],
         patch_scenarios.OPTIONS,
-        patch_scenarios.edit_through_faults,
+        patch_scenarios.deliver_a_put_after_later_patches,
     ),
     Mutant(
         "outbox-patch-ignored-by-gc",

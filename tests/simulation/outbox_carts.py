@@ -104,7 +104,7 @@ class CartClient(SimulatedClient):
 
 async def list_and_delete(world: SimulatedWorld) -> None:
     await asyncio.sleep(outbox_sessions.SETTLED_S)
-    clients = [CartClient(world, f"cart{number}", number) for number in range(CLIENTS)]
+    clients = [CartClient(world, f"cart{number}", CLIENTS * world.seed + number) for number in range(CLIENTS)]
     faults = asyncio.ensure_future(clients[0].cut_off_nodes())
     try:
         results = await asyncio.gather(*(client.run_rounds(str(number)) for number, client in enumerate(clients)))

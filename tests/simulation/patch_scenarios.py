@@ -22,13 +22,13 @@ OPTIONS = replace(outbox_sessions.OPTIONS, partitions=4, delay_s=0.01, purge_aft
 TIMEOUT_S = 2.0
 ORDERED_S = 1.05
 """Of two writes that are this far apart, the later one wins."""
-DOCUMENTS = 12
-WRITES_PER_DOCUMENT = 6
+DOCUMENTS = 40
+WRITES_PER_DOCUMENT = 4
 
 
 class PatchClient(SimulatedClient):
     def __init__(self, world, name="patches", number=0):
-        super().__init__(world, name, number)
+        super().__init__(world, name, 1_000 * world.seed + number)
 
     async def write(self, host, key, kind, body, level=Level.WEAK):
         """Return True if the write is acknowledged, False if it has certainly failed, and None otherwise."""
@@ -65,6 +65,7 @@ class PatchClient(SimulatedClient):
     async def edit_in_turn(self, key):
         """Write a document through random nodes, and return the results that it may have."""
         allowed = [None]
+        await asyncio.sleep(self.random.uniform(0.0, 10.0))
         for _ in range(WRITES_PER_DOCUMENT):
             kind = self.random.choice(("patch", "patch", "patch", "put", "delete"))
             body = None if kind == "delete" else draw_object(self.random)
@@ -83,19 +84,19 @@ class PatchClient(SimulatedClient):
         for number in range(40):
             is_applied = await self.write(host, key, "patch", {"fields": {self.name: number}})
             allowed = [number] if is_applied else allowed if is_applied is False else [*allowed, number]
-            await asyncio.sleep(self.random.expovariate(4.0))
+            await asyncio.sleep(self.random.expovariate(2.5))
         return allowed
 
     async def inject_faults(self):
         while True:
-            await asyncio.sleep(self.random.uniform(0.3, 2.0))
+            await asyncio.sleep(self.random.uniform(0.3, 4.0))
             if self.random.random() < 0.3:
                 machine = self.world.machines[self.node()]
                 machine.kill("between patches")
                 machine.start()
             else:
                 self.world.network.isolate(self.node())
-                await asyncio.sleep(self.random.uniform(0.1, 6.0))
+                await asyncio.sleep(self.random.uniform(1.0, 8.0))
                 self.world.network.heal_all()
 
     @contextmanager
@@ -142,17 +143,42 @@ async def edit_through_faults(world):
     )
 
 
+async def deliver_a_put_after_later_patches(world):
+    """A weak read that finds both shows the merged document too."""
+    await asyncio.sleep(outbox_sessions.SETTLED_S)
+    client = PatchClient(world)
+    for key in ("put", "deleted"):
+        await client.must_write(1, key, "put", {"old": 1}, Level.STRONG)
+    world.network.isolate(0)
+    await asyncio.sleep(outbox_sessions.CUT_NOTICED_S)
+    await client.must_write(0, "put", "put", {"a": 1, "b": 1})
+    await client.must_write(0, "deleted", "delete", None)
+    await asyncio.sleep(ORDERED_S)
+    for key in ("put", "deleted"):
+        await client.must_write(1, key, "patch", {"b": 2}, Level.STRONG)
+    world.network.heal_all()
+    for _ in range(300):
+        await client.check("put", [{"a": 1, "b": 1}, {"a": 1, "b": 2}], 0, Level.WEAK)
+        await asyncio.sleep(0.01)
+    await client.settle()
+    await client.check("put", [{"a": 1, "b": 2}])
+    await client.check("deleted", [{"b": 2}])
+
+
 async def purge_a_delete_before_an_older_patch_arrives(world):
+    """Below a GC watermark, an absent key counts as deleted, so the patch of a new document would be lost."""
     await asyncio.sleep(outbox_sessions.SETTLED_S)
     client = PatchClient(world)
     with client.stalled_delivery(0):
-        await client.must_write(0, "doc", "patch", {"a": 1})
+        for key in ("new", "deleted"):
+            await client.must_write(0, key, "patch", {"a": 1})
         await asyncio.sleep(ORDERED_S)
-        await client.must_write(1, "doc", "delete", None, Level.STRONG)
+        for key in ("deleted", *map(str, range(20))):
+            await client.must_write(1, key, "delete", None, Level.STRONG)
         await asyncio.sleep(60.0)
-        await client.must_write(1, "other", "delete", None, Level.STRONG)
     await client.settle()
-    await client.check("doc", [None])
+    await client.check("new", [{"a": 1}])
+    await client.check("deleted", [None])
 
 
 async def put_under_a_prepared_ballot(world, pause_s=1.2, host=1):

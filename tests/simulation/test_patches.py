@@ -16,6 +16,7 @@ def test_documents_equal_their_writes_in_the_order_of_time(seed, nodes):
 @pytest.mark.parametrize(
     "script",
     [
+        patch_scenarios.deliver_a_put_after_later_patches,
         patch_scenarios.purge_a_delete_before_an_older_patch_arrives,
         patch_scenarios.put_under_a_prepared_ballot,
         patch_scenarios.put_right_after_a_patch_at_its_node,

@@ -20,7 +20,7 @@ from tests.specification.rules.listings import ListingRules
 from tests.specification.rules.locks import LockRules
 from tests.specification.rules.mirrors import MirrorRules
 from tests.specification.rules.outages import RestartRules, SiteRules
-from tests.specification.rules.patches import PatchRules
+from tests.specification.rules.patches import PatchOutageRules, PatchRules
 from tests.specification.rules.policy_changes import PolicyChangeRules
 from tests.specification.rules.quorums import QuorumRules
 from tests.specification.rules.quotas import QuotaRules
@@ -60,6 +60,7 @@ AREAS = {
     "availability": (AvailabilityRules,),
     "patches": (PatchRules, WatchRules, HistoryRules, RestartRules),
     "patch-quotas": (PatchRules, QuotaRules),
+    "patch-outages": (PatchOutageRules,),
     "everything": (
         *(RollbackRules, RetryRules, SessionRangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
         *(TransferRules, BackupRules, RestartRules),

@@ -34,6 +34,7 @@ EXAMPLES = {
         "staleness": 2,
         "patches": 4,
         "patch-quotas": 2,
+        "patch-outages": 1,
         "quorums": QUORUM_EXAMPLES,
     },
     "large": {"keys": 2, "everything": 1, "clocks": 1, "quorums": QUORUM_EXAMPLES},
@@ -45,7 +46,7 @@ EXAMPLES = {
 QUICK_AREAS = {
     "file": tuple(EXAMPLES["file"]),
     "node": ("http", "tokens", "cache-outages", "policy-changes"),
-    "cluster": ("outages", "quorums", "availability", "patches"),
+    "cluster": ("outages", "quorums", "availability", "patch-outages"),
     "etcd": ("keys",),
     "namespaced-file": ("keys", "locks"),
 }

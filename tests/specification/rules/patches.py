@@ -65,14 +65,19 @@ class PatchRules(WriteRules):
         self.wait_for_delivery()
         self.succeed(client.close)
 
-    @step(
-        "Client.patch", when=lambda self: self.store.can_cut_off and self.area == "patches", weight=5, has_caller=False
-    )
+    @step(weight=1)
+    def invalid_patch(self):
+        text = self.dice.one_of(b"[]", b"null", b"", b'{"a":', b'{"a":' * 33 + b"1" + b"}" * 33)
+        self.compare("patch", Refused("BadRequest", "NotAllowed"), self.call(self.client.patch, self.key(), text))
+
+
+class PatchOutageRules(WriteRules):
+    policies_at_start = (0,)
+
+    @step("Client.patch", when=lambda self: self.store.can_cut_off, weight=8, has_caller=False)
     def edit_on_both_sides_of_a_partition(self):
         """Once all is delivered, a document equals its puts, deletes and patches in the order of time."""
         key, document = "document", {"a": {"a": 1}, "kept": 1}
-        if self.model.state.history_policy(key) or self.model.largest_value_size(key) < 1_000:
-            return
         self.succeed(self.client.put, key, _text(document), w="all")
         self.store.cut_off_site()
         self.note_outage()
@@ -95,11 +100,6 @@ class PatchRules(WriteRules):
     def _read(self, client, key):
         found = self.succeed(client.get, key)
         return found and found.json()
-
-    @step(weight=1)
-    def invalid_patch(self):
-        text = self.dice.one_of(b"[]", b"null", b"", b'{"a":', b'{"a":' * 33 + b"1" + b"}" * 33)
-        self.compare("patch", Refused("BadRequest", "NotAllowed"), self.call(self.client.patch, self.key(), text))
 
 
 def _sorted(document):
