@@ -150,7 +150,7 @@ def coalesce_operations(
             for position, (write, operation) in enumerate(zip(run, operations, strict=True), 1):
                 version = ballot_below(outcome.version, len(operations) - position)
                 write.report(operation.outcome(before, version, outcome.replicas))
-                before = operation.apply(before, version)
+                before = operation.apply(before, version) if position < len(run) else None
 
     return _combined(run, put, majority, report), retries.with_request_log(put, base, record), len(operations)
 

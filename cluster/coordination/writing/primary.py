@@ -224,7 +224,8 @@ class Primary:
             accept = None
             if prepared is None or not self.rules.may_use_ballot(key, prepared.ballot, topology, write.change):
                 prepared = None
-            elif queue is not None and queue.waiting:
+            elif (queue is not None and queue.waiting) or _gains_as_put(write):
+                queue = self.queues[key] = queue or KeyQueue()
                 proposed, accept = self._coalesced_accept(write, prepared, queue, topology)
             else:
                 accept = self._prepared_accept(key, write.change, prepared, ballot)
@@ -459,3 +460,8 @@ def _fences_of(change: Change | Compute) -> Sequence[FencingToken]:
     if type(change) is PutChange or type(change) is AtomicOperation or type(change) is ReadBack:
         return () if change.fence is None else (change.fence,)
     return [each.fence for each in change.operations if each.fence] if type(change) is WriteIntent else ()
+
+
+def _gains_as_put(write: PendingWrite) -> bool:
+    """As a put of its result, an atomic operation shares its accept with other keys, but gets no early reply."""
+    return type(write.change) is AtomicOperation and write.batch.witness is None

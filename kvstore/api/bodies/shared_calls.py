@@ -32,6 +32,7 @@ HEADERS = frozenset(
 PATHS = {
     "GET": (KEYS,),
     "PUT": (KEYS, LOCKS),
+    "PATCH": (KEYS,),
     "DELETE": (KEYS, LOCKS),
     "POST": (*ATOMIC_PATHS, TXN, LOCKS),
 }
