@@ -339,8 +339,9 @@ class Proposer:
 
     def _without_old_marks(self, base: Record | None) -> Record | None:
         change = self.change
-        is_asked = type(change) is ReadBack and change.marks_up_to
-        return without_marks_up_to(base, change.marks_up_to) if is_asked and base is not None else base
+        if isinstance(change, ReadBack) and change.marks_up_to and base is not None:
+            return without_marks_up_to(base, change.marks_up_to)
+        return base
 
     def can_confirm_by_read(self, base: Record | None, is_prepared: bool) -> bool:
         """Return True if reading the record `base` from a majority of replicas would prove that it is committed.
