@@ -232,7 +232,7 @@ class NodeComponents(ABC):
         self.order_switch = OrderSwitch(self.services, self.primary_handoff, self.fast_path, self._send_heartbeats)
         deferred = self.displaced_writes.deferred
         self.lister = KeyLister(self.services, coordinator.read, self._announce_expiry, deferred)
-        internal_keys = InternalKeys(self.services, coordinator, self.lister.page)
+        internal_keys = self.internal_keys = InternalKeys(self.services, coordinator, self.lister.page)
         self.locks = ClusterLocks(self.services, self.primary, internal_keys)
         self.token_copies = TokenCopies(self.services, internal_keys, was_rolled_back=self.agreed_time.was_rolled_back)
 

@@ -411,7 +411,7 @@ class StorageEngine(Protocol):
         """
 
     async def estimate_size(self, start: int, end: int, *, may_wait: bool = False) -> tuple[int, int]:
-        """Return the number of values with key hashes in [start, end), and the total bytes of their keys and values.
+        """Return the number of rows with key hashes in [start, end), tombstones too, and their keys' and values' bytes.
 
         For a large range, both numbers are extrapolated from the first rows. With `may_wait`, the engine may take a
         second longer in order not to delay concurrent writes.

@@ -69,3 +69,5 @@ class StatsSample(msgspec.Struct, frozen=True, omit_defaults=True):
     uptime_s: int | None = None
     data_bytes: int | None = None
     """The total size of the files in the node's data directory."""
+    weak_writes: int = 0
+    """The number of weak or eventual requests in the window that write. A batch counts once."""

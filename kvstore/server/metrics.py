@@ -125,6 +125,8 @@ class Metrics(Collector):
     def __init__(self) -> None:
         self._series: dict[SeriesKey, LatencySeries] = {}
         self.commits = LatencySeries()
+        self.weak_write_batches = 0
+        """The number of weak or eventual batches with a write. Batches that only read have the same operation."""
         self.definitions: dict[str, Definition] = {}
         self._families: list[Callable[[], Metric]] = []
         self._registry = CollectorRegistry(auto_describe=False)

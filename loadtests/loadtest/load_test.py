@@ -13,7 +13,7 @@ from typing import Any
 
 import gevent
 import msgspec
-from locust import LoadTestShape, events
+from locust import LoadTestShape, events, log
 from locust.env import Environment
 from locust.runners import STATE_INIT, MasterRunner, WorkerRunner
 from locust.stats import RequestStats as LocustStats
@@ -32,7 +32,7 @@ from kvstore.loadtest.ramp import Ramp
 from kvstore.loadtest.request_names import MIX_KEYS, MIX_VALUE_BYTES, WORKLOAD_USER
 from kvstore.loadtest.scenario import SCENARIO_VARIABLE
 from kvstore.loadtest.stalls import stall_warning
-from kvstore.loadtest.steps import generator_problem
+from kvstore.loadtest.steps import generator_problem, rate_problem
 from kvstore.loadtest.thresholds import (
     DEFAULT_FILE,
     SCENARIO_USERS,
@@ -247,6 +247,8 @@ class LoadTest:
             problems.append(f"Every request failed. Check that a cluster is running at {shown}.")
         if self.environment.runner is not None and self.environment.runner.exceptions:
             problems.append("Simulated users raised exceptions. See Locust's log or its exceptions CSV file.")
+        if HAS_SCENARIO and log.unhandled_greenlet_exception:
+            problems.append("A listener or a greenlet of the scenario raised an exception. See Locust's log.")
         users = [user.__name__ for user in self.environment.user_classes]
         rows = check_thresholds(
             Thresholds() if self.pacing.is_search else self.thresholds,
@@ -262,6 +264,8 @@ class LoadTest:
         elif problem := generator_problem(self.pacing.steps, has_missed_limit=any(row.broken for row in rows)):
             problems.append(problem)
             doubts.remove(warning)
+        elif not problems and (problem := rate_problem(self.pacing.steps)):
+            problems.append(problem)
         total = self.environment.stats.total
         seconds = round((total.last_request_timestamp or total.start_time) - total.start_time, 3)
         warnings = [*filter(None, doubts), *_describe_failures(self.environment.stats)]
@@ -274,6 +278,7 @@ class LoadTest:
             seconds,
             steps=self.pacing.steps,
             capacity=self.pacing.capacity,
+            scenario_exit_code=self.environment.process_exit_code or 0,  # Locust calls its listeners before this one.
         )
         self.environment.process_exit_code = int(self.verdict.exit_code)
         if self.options.verdict:

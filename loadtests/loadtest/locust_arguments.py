@@ -91,6 +91,7 @@ _OBEYED: dict[tuple[Need, ...], str] = {
 }
 NEEDS: Mapping[str, tuple[Need, ...]] = {name: needs for needs, names in _OBEYED.items() for name in names.split()}
 """The options that a run obeys if it has these properties. Locust judges the options that a scenario adds."""
+_PATH_OPTIONS = ("--logfile", "--json-file", "--tls-cert", "--tls-key", "--build-path")
 _USED_BY = {
     "--keys": ("ReadMostlyUser", "WriteHeavyUser"),
     "--value-bytes": ("ReadMostlyUser", "WriteHeavyUser"),
@@ -117,6 +118,18 @@ def check_arguments(arguments: Sequence[str], run: Collection[Need]) -> None:
             raise ValueError(f"Not supported: {name} after -- needs {' or '.join(_USED_BY[name])} among the users.")
     if {"--check-everything", "--no-judge"} <= set(names):
         raise ValueError("Conflicting options: --check-everything cannot be combined with --no-judge.")
+
+
+def with_absolute_paths(arguments: Sequence[str]) -> list[str]:
+    """Return the arguments with each file named so that Locust finds it from any directory."""
+    result, name = [], ""
+    for argument in arguments:
+        option, equals, value = argument.partition("=") if argument.startswith("-") else ("", "", argument)
+        name = option or name
+        is_path = value.endswith(".json") if name == "--config-users" else name in _PATH_OPTIONS and value
+        result.append(f"{option}{equals}{os.path.abspath(value)}" if is_path else argument)
+        name = name if name == "--config-users" or not value else ""  # Only that option takes several values.
+    return result
 
 
 def unused_settings(environment: Iterable[str]) -> list[str]:

@@ -19,7 +19,7 @@ import msgspec
 from kvstore.api.parsers.addresses import HostPort, without_user
 from kvstore.backends.credentials import Credentials
 from kvstore.loadtest.fresh_cluster import LoadCluster, start_process
-from kvstore.loadtest.locust_arguments import VARIABLE_PREFIXES
+from kvstore.loadtest.locust_arguments import VARIABLE_PREFIXES, with_absolute_paths
 from kvstore.loadtest.own_keys import Target
 from kvstore.loadtest.report import LOCUST_REPORT, render_report
 from kvstore.loadtest.scenario import INVALID_EXIT_CODE, SCENARIO_VARIABLE, Scenario
@@ -166,7 +166,7 @@ def _start(plan: LocustPlan, is_temporary: bool) -> subprocess.Popen[bytes]:
         environment["LOADTEST_P99_MS"] = f"{(plan.p99_s or 0) * 1000:g}"
         environment["LOADTEST_CLIENT_SHARE"] = "0"
     with (report_dir / "locust.log").open("wb") as log:
-        return start_process([*command, *plan.arguments], log, cwd=directory, env=environment)
+        return start_process([*command, *with_absolute_paths(plan.arguments)], log, cwd=directory, env=environment)
 
 
 def _process_options(plan: LocustPlan) -> list[str]:

@@ -2,8 +2,8 @@
 
 At each due time, an idle Locust user runs its next task, and a new user starts if none is idle. The delay since the due
 time is added to the latency of the task's first request. Each further request of the task takes the place of a later
-task, so that the rate counts requests. The requests that wait for a user are not stored, because their due times
-follow from their numbers.
+task, and a task without a request keeps its turn, so that the rate counts requests. The requests that wait for a user
+are not stored, because their due times follow from their numbers.
 """
 
 import gc
@@ -18,7 +18,7 @@ from typing import Any
 
 import gevent
 from gevent.event import Event
-from locust import User
+from locust import TaskSet, User
 from locust.env import Environment
 from locust.exception import CatchResponseError
 from msgspec import Struct
@@ -33,6 +33,11 @@ GIVE_UP_S = 8.0
 BURST = 16
 """After this many overdue requests in a row, the process reads responses, which may free users and connections."""
 OVERLOAD_USERS_MIN = 50
+EMPTY_TASKS_MAX = 200
+"""A user gives up its turn after this many tasks without a request."""
+TASK_REQUESTS_MAX = 20
+"""A task sends this many requests at once. Further ones wait for the rate, so that an endless task cannot flood."""
+POLL_S = 0.005
 NOT_SENT = "not sent", f"not sent: no connection was free for {GIVE_UP_S:g} s, or the test was stopped"
 UNANSWERED = "unanswered", "no response by the end of the test"
 """The report's row and the error for each kind of request that has no result of its own."""
@@ -71,7 +76,17 @@ class _Sender:
     """The part of the delay that the store caused by keeping all users busy."""
     delay_ms: float = 0.0
     requests: int = 0
+    empty_tasks: int = 0
     wake: Event = field(default_factory=Event)
+
+
+_wait_for_wait_time = TaskSet.wait
+
+
+def _wait_like_the_user(task_set: TaskSet) -> None:
+    """Replace the `wait_time` of a TaskSet with that of its user, which waits for a turn."""
+    vars(task_set)["wait_time"] = task_set.user.wait_time
+    _wait_for_wait_time(task_set)
 
 
 class OpenLoop:
@@ -80,6 +95,8 @@ class OpenLoop:
         self._recorder = recorder
         self._fire = environment.events.request.fire
         vars(environment.events.request)["fire"] = self._record  # A listener could not change the latency.
+        TaskSet.wait = _wait_like_the_user  # type: ignore[method-assign]
+        self._is_sending = False
         self._senders: dict[Any, _Sender] = {}
         """The users by their greenlets."""
         self._busy: set[_Sender] = set()
@@ -96,11 +113,12 @@ class OpenLoop:
         self._stopped_s, self._extra_requests, self._blocked_s = math.inf, 0, 0.0
         self._warm_up(schedule)
         gc.freeze()  # A full collection would otherwise visit every module and user, and delay the requests.
-        began_s = time.perf_counter()
+        began_s, self._is_sending = time.perf_counter(), True
         for period in schedule.periods:
             if not self._run_period(schedule, period, began_s):
                 break
             began_s += period.seconds
+        self._is_sending = False
         self._recorder.end()
         self._wait_for_responses()
         gevent.killall([greenlet for greenlet, sender in self._senders.items() if sender in self._busy], block=False)
@@ -171,6 +189,7 @@ class OpenLoop:
             if idle:
                 sender = idle.pop()
                 sender.due_s, sender.sample, sender.blocked_s, sender.requests = due_s, sample, self._blocked_s, 0
+                sender.empty_tasks = 0
                 sender.wake.set()
             elif self._counts[kind] < USERS_MAX:
                 self._start_user(kind, sender := _Sender(due_s, sample, self._blocked_s))
@@ -195,6 +214,8 @@ class OpenLoop:
             on_start()
 
         def wait_for_turn() -> float:
+            if not sender.requests and self._keeps_turn(sender):
+                return 0
             self._busy.discard(sender)
             idle.append(sender)
             self._freed.set()
@@ -208,7 +229,7 @@ class OpenLoop:
             self._counts[kind] -= 1
             if sender in idle:
                 idle.remove(sender)
-            elif not sender.requests:
+            elif not (sender.requests or self._is_sending):  # Before the end, the user has stopped by itself.
                 self._record_loss(UNANSWERED, sender.due_s, sender.sample)
             self._busy.discard(sender)
             self._freed.set()
@@ -219,6 +240,12 @@ class OpenLoop:
         greenlet.link(forget)
         self._senders[greenlet] = sender
         self._counts[kind] += 1
+
+    def _keeps_turn(self, sender: _Sender) -> bool:
+        """Return True if a user whose task has made no request runs another one. A failing task would fill the log."""
+        sender.empty_tasks += 1
+        runner = self._environment.runner
+        return self._is_sending and sender.empty_tasks < EMPTY_TASKS_MAX and not (runner and runner.exceptions)
 
     def _record(self, *, request_type: str, name: str, response_time: float | None, **details: Any) -> None:
         sender = self._senders.get(gevent.getcurrent())
@@ -233,6 +260,8 @@ class OpenLoop:
         sample = sender.sample if sender else None
         self._recorder.record(f"{request_type} {name}", response_time or 0, has_failed, sample)
         self._fire(request_type=request_type, name=name, response_time=response_time, **details)
+        while sender is not None and min(sender.requests, self._extra_requests) > TASK_REQUESTS_MAX:
+            gevent.sleep(POLL_S)
 
     def _record_loss(self, loss: tuple[str, str], due_s: float, sample: Sample) -> float:
         """Count a request as failed, and return its latency in milliseconds."""

@@ -49,6 +49,16 @@ def _refuse(place: str, reason: str) -> NoReturn:
 
 
 @events.init.add_listener
+def refuse_fixed_counts_at_a_rate(environment: Environment, **_: Any) -> None:
+    fixed = [user.__name__ for user in environment.user_classes if user.fixed_count]
+    if SCENARIO is not None and fixed and LoadTest.for_environment(environment).pacing.has_rate:
+        reason = (
+            f"{fixed[0]} has a fixed_count, but at a fixed rate, users start as needed and have no pace of their own."
+        )
+        _refuse(str(SCENARIO.path), f"{reason} Give the class a weight instead, or set the load with --users.")
+
+
+@events.init.add_listener
 def announce_scenario(environment: Environment, **_: Any) -> None:
     def on_mismatch(**_: Any) -> None:
         test = LoadTest.for_environment(environment)

@@ -10,6 +10,8 @@ ADD_GENERATORS = "Use more --processes if there are idle cores, and otherwise mo
 GENERATOR_BEHIND = "The load generator fell behind"
 RATE_SHARE_MIN = 0.95
 """A step that achieves less than this share of the offered rate has missed the rate."""
+RATE_SLACK_REQUESTS = 25
+"""A short test may be off by this many requests, because a task cannot stop halfway."""
 
 
 class Step(Struct, frozen=True, kw_only=True):
@@ -64,6 +66,19 @@ def generator_problem(steps: Sequence[Step], *, has_missed_limit: bool) -> str |
                 f"can do. {ADD_GENERATORS}"
             )
     return None
+
+
+def rate_problem(steps: Sequence[Step]) -> str | None:
+    """Return why a test with a fixed rate is inconclusive, if it sent too few or too many requests."""
+    due, sent = sum((step.offered_rate or 0) * step.seconds for step in steps), sum(step.requests for step in steps)
+    slack = max((1 - RATE_SHARE_MIN) * due, RATE_SLACK_REQUESTS)
+    # The further requests of the last tasks take the place of turns after the end.
+    if not due or due - slack <= sent <= due + slack + max(step.offered_rate or 0 for step in steps):
+        return None
+    cause = (
+        "Its tasks rarely make a request, or its users stop" if sent < due else "It makes requests outside its tasks"
+    )
+    return f"The scenario missed the rate: it sent {sent:,} requests while {due:,.0f} were due. {cause}."
 
 
 def step_table(steps: Sequence[Step]) -> Table:

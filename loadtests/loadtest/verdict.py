@@ -61,6 +61,8 @@ class LoadTestVerdict(Struct, frozen=True):
     """Sentences that state the target, the load and the requests."""
     steps: list[Step] = field(default_factory=list)
     capacity: Capacity | None = None
+    scenario_exit_code: int = 0
+    """The `process_exit_code` with which a scenario has failed the test itself."""
 
     @property
     def exit_code(self) -> LoadTestExitCode:
@@ -68,7 +70,8 @@ class LoadTestVerdict(Struct, frozen=True):
         verdicts = {finding.verdict for finding in self.findings}
         if "violated" in verdicts:
             return LoadTestExitCode.VIOLATED
-        if "undecided" in verdicts or self.problems or self._no_rate_held or any(row.broken for row in self.rows):
+        has_failed = self.scenario_exit_code or self._no_rate_held or any(row.broken for row in self.rows)
+        if "undecided" in verdicts or self.problems or has_failed:
             return LoadTestExitCode.FAILED
         return LoadTestExitCode.PASSED
 
@@ -105,6 +108,8 @@ class LoadTestVerdict(Struct, frozen=True):
             outcome = f"Inconclusive: {GENERATOR_BEHIND.lower()}"
         elif self.problems:
             outcome = "Inconclusive: the test did not run as planned"
+        elif self.scenario_exit_code:
+            outcome = f"Failed: the scenario set the exit code {self.scenario_exit_code}"
         elif self._no_rate_held:
             outcome = "Failed: no rate held"
         elif missed := Counter(name for row in self.rows for name in row.broken):

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from kvstore.api.parsers.durations import shortest_duration_text
 from kvstore.backends.store import CallOptions
-from kvstore.loadtest.distributions import DISTRIBUTIONS
+from kvstore.loadtest.distributions import DISTRIBUTIONS, ZIPF_EXPONENT
 from kvstore.loadtest.request_names import request_name
 from kvstore.values import Consistency, Count
 
@@ -41,6 +41,7 @@ class Workload(Struct, frozen=True, kw_only=True):
     reads: float = 95
     """The percentage of reads. The other operations are updates. `ycsb` replaces this mix."""
     distribution: str = "uniform"
+    zipf_exponent: float = ZIPF_EXPONENT
     consistency: Consistency = "strong"
     r: Count | None = None
     w: Count | None = None
@@ -75,10 +76,15 @@ class Workload(Struct, frozen=True, kw_only=True):
         return CallOptions(self.consistency, w=self.w)
 
     @property
+    def distribution_text(self) -> str:
+        exponent = "" if self.zipf_exponent == ZIPF_EXPONENT else f" of exponent {self.zipf_exponent:g}"
+        return f"the {self.distribution} distribution{exponent}"
+
+    @property
     def description(self) -> str:
         """One sentence for the output and the report."""
         mix = " and ".join(f"{share:g}% {kind}s" for kind, share in self.mix.items())
-        settings = [f"the {self.distribution} distribution", f"{self.consistency} consistency"]
+        settings = [self.distribution_text, f"{self.consistency} consistency"]
         settings += [f"{name}={count}" for name, count in (("r", self.r), ("w", self.w)) if count is not None]
         if self.max_staleness_s is not None:
             settings.append(f"a maximum staleness of {shortest_duration_text(self.max_staleness_s)}")
@@ -138,7 +144,7 @@ class OperationChooser:
             number = self._last_insert = self._last_insert + 1
         else:
             loaded = self.workload.keys
-            position = self._draw(self._rng, loaded + len(self._inserted))
+            position = self._draw(self._rng, loaded + len(self._inserted), self.workload.zipf_exponent)
             number = position if position < loaded else self._inserted[position - loaded]
         key = key_name(self._prefix, number)
         if kind == "scan":

@@ -342,7 +342,7 @@ class SqliteEngine:
         return await self._usable_reader().rows(start, end, after, limit)
 
     async def estimate_size(self, start: int, end: int, *, may_wait: bool = False) -> tuple[int, int]:
-        """Flush journalled writes to the table, then estimate the number and size of the values in a range of key
+        """Flush journalled writes to the table, then estimate the number and size of the rows in a range of key
         hashes.
         """
         await (self._flusher.flush_gradually(ESTIMATE_FLUSH_S) if may_wait else self.flush_journal())

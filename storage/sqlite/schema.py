@@ -345,8 +345,8 @@ VERSIONS_BY_HASH = f"""SELECT key, ballot, fences {_BY_HASH} place >= ?1 AND pla
     AND typeof(key) = 'blob' AND typeof(ballot) = 'integer' AND ballot > 0"""
 """Lists what the hash trees cover of the records in the hash range [?1, ?2)."""
 
-ESTIMATE_SIZE = f"""SELECT count(*), count(size), total(size), max(place) FROM (
-    SELECT place, length(key) + length(value) AS size {_IN_WINDOW} ORDER BY place LIMIT ?3)"""
+ESTIMATE_SIZE = f"""SELECT count(*), total(size), max(place) FROM (
+    SELECT place, length(key) + coalesce(length(value), 0) AS size {_IN_WINDOW} ORDER BY place LIMIT ?3)"""
 """Counts the first rows of a hash range and sums their sizes. Parameters: start hash, exclusive end hash, row limit."""
 
 LAST_ROW = "SELECT coalesce(max(rowid), 0) FROM records"

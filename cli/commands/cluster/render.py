@@ -60,9 +60,8 @@ def show_plan(plan: ChangePlan, output: str | None) -> None:
             print_table(rows, list(rows[0]))
             print()
     if plan.members:
-        print(
-            f"Partitions to move: {plan.partitions:,}. Keys to copy: about {plan.keys:,} ({format_size(plan.bytes)})."
-        )
+        amount = f"about {plan.keys:,} ({format_size(plan.bytes)})"
+        print(f"Partitions to move: {plan.partitions:,}. Keys and tombstones to copy: {amount}.")
         print(f"Replicas per key: {plan.n_before} now, {plan.n_after} after the change.")
         print(f"Nodes that can fail during the change without failing strong requests: {plan.may_fail or 'none'}.")
     if plan.sites:

@@ -10,7 +10,7 @@ from click.core import ParameterSource
 
 from kvstore.api.parsers.addresses import parse_address
 from kvstore.api.parsers.durations import parse_seconds
-from kvstore.cli.commands.loadtest.workload_options import FLAGS, take_workload, workload_options
+from kvstore.cli.commands.loadtest.workload_options import FLAGS, take_quorums, take_workload, workload_options
 from kvstore.cli.common import options as common
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
@@ -105,10 +105,11 @@ def loadtest_command(options: CliOptions, /, **given: Any) -> int:
       capacity  find the highest rate that meets --p99
       levels    measure the latency and the stale reads of each level, R and W
 
-    Each option from --workload to --max-staleness replaces the default mix with a workload of your own.
+    Each option from --workload to --max-staleness replaces the default mix with a workload of your own. With the
+    profile levels, -r and -w instead add weak choices, and can be repeated.
 
     \b
-    YCSB's workloads, which have Zipf keys except for d:
+    YCSB's workloads, which have its scrambled Zipf keys except for d:
       a  50% reads, 50% updates      d  95% reads, 5% inserts, latest keys
       b  95% reads, 5% updates       e  95% scans, 5% inserts
       c  only reads                  f  50% reads, 50% read-modify-writes
@@ -117,6 +118,7 @@ def loadtest_command(options: CliOptions, /, **given: Any) -> int:
     was inconclusive.
     """
     _check_combinations(options, given)
+    quorums = take_quorums(given, is_levels=given["profile"] == LEVELS)
     workload = take_workload(given)
     if missing := [name for name in LIBRARIES if importlib.util.find_spec(name) is None]:
         raise CommandFailed(
@@ -127,7 +129,7 @@ def loadtest_command(options: CliOptions, /, **given: Any) -> int:
         )
     from kvstore.cli.commands.loadtest.run import run_load_test  # noqa: PLC0415 - slow to import
 
-    return run_load_test(options, workload=workload, **given)
+    return run_load_test(options, workload=workload, quorums=quorums, **given)
 
 
 def _check_combinations(options: CliOptions, given: dict[str, Any]) -> None:
@@ -159,7 +161,7 @@ def _check_combinations(options: CliOptions, given: dict[str, Any]) -> None:
             "--listen",
             "--thresholds",
             "arguments for Locust",
-            *("-f", "--consistency", "-r", "-w", "--workload d", "--workload e", "--workload f"),
+            *("-f", "--consistency", "--workload d", "--workload e", "--workload f"),
         },
     }
     for first, excluded in conflicts.items():

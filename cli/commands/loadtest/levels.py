@@ -18,6 +18,7 @@ from kvstore.cli.common.terminal.output import escape_unprintable, json_text, no
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cli.common.terminal.table import table_lines, table_width
 from kvstore.loadtest.levels import table
+from kvstore.loadtest.levels.choices import requested_choices
 from kvstore.loadtest.levels.measure import Measurement
 from kvstore.loadtest.levels.members import find_members
 from kvstore.loadtest.levels.report import render_report
@@ -46,6 +47,10 @@ def policy_arguments(options: CliOptions, prefix: str, *, is_local: bool) -> tup
 def run_levels(target: Target, settings: Settings, report_dir: Path, output: str | None) -> int:
     """Measure each choice, and return the exit code. An interrupted run reports what it has measured so far."""
     members = asyncio.run(find_members(target.addresses, target.credentials))
+    try:
+        requested_choices(members.n, settings.quorums)
+    except ValueError as error:
+        raise CommandFailed(f"{error}.", ExitCode.USAGE) from None
     if settings.workload is not None:
         load_workload(target, settings.workload, settings.description)
     measurement = Measurement(members, target.credentials, target.prefix, settings)

@@ -33,6 +33,7 @@ from kvstore.loadtest.verdict import LoadTestVerdict, print_verdict
 from kvstore.loadtest.workload import Workload
 from kvstore.tools.errors import describe_error
 from kvstore.tools.local.cluster import ClusterFailed
+from kvstore.values import Count
 
 
 def run_load_test(
@@ -56,6 +57,7 @@ def run_load_test(
     base_port: int | None,
     locust: Sequence[str],
     workload: Workload | None,
+    quorums: tuple[tuple[Count, Count], ...],
     scenario: Scenario | None,
 ) -> int:
     _raise_interrupts()
@@ -97,7 +99,7 @@ def run_load_test(
         report_dir = _create_report_directory(report, profile or "web")
         if profile == LEVELS:
             arguments = policy_arguments(options, parent_prefix, is_local=local)
-            settings = Settings(seconds, users or USERS, workload, arguments)
+            settings = Settings(seconds, users or USERS, workload, arguments, quorums)
             return run_levels(target, settings, report_dir, options.output)
         _prepare_keys(target, workload, scenario, locust, is_local=local)
         plan = LocustPlan(

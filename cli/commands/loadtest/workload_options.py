@@ -2,6 +2,7 @@
 
 import re
 from functools import partial
+from itertools import product
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -14,6 +15,7 @@ from kvstore.loadtest.distributions import DISTRIBUTIONS
 
 if TYPE_CHECKING:
     from kvstore.loadtest.workload import Workload
+    from kvstore.values import Count
 
 KEY_COUNT = click.IntRange(1, 1_000_000_000)
 VALUE_SIZE = click.IntRange(0, VALUE_BYTES_CEILING)
@@ -23,6 +25,7 @@ FLAGS = {
     "value_bytes": "--value-bytes",
     "reads": "--reads",
     "distribution": "--distribution",
+    "zipf_exponent": "--zipf-exponent",
     "consistency": "--consistency",
     "r": "-r",
     "w": "-w",
@@ -38,6 +41,12 @@ def _parse_percentage(text: str) -> float:
     if 0 < share < 1 and not text.endswith("%"):  # YCSB's files give proportions.
         raise ValueError(f"{text!r} is ambiguous; write {100 * share:g} for {100 * share:g}%, or write {text}%")
     return share
+
+
+def _parse_exponent(text: str) -> float:
+    if not re.fullmatch(r"[0-9]+(\.[0-9]+)?", text) or not 0 < float(text) <= 3:
+        raise ValueError(f"{text!r} is not a number above 0 and up to 3")
+    return float(text)
 
 
 def _parse_staleness(text: str) -> float:
@@ -63,11 +72,27 @@ workload_options = combine_options(
     option(
         "--distribution",
         type=click.Choice(tuple(DISTRIBUTIONS)),
-        help="The popularity of the keys: equal, skewed, or skewed to the last inserted. [default: uniform]",
+        help="The popularity of the keys: equal, skewed, less skewed as in YCSB, or skewed to the last inserted. "
+        "[default: uniform, zipf with --zipf-exponent]",
+    ),
+    option(
+        "--zipf-exponent",
+        type=ParsedType("number", _parse_exponent),
+        help="The skew of a distribution, above 0 and up to 3. A higher one makes fewer keys hot. [default: 0.99]",
     ),
     option("--consistency", type=CONSISTENCY, help="The level of the reads and writes. [default: strong]"),
-    option("-r", type=COUNT, help="Replicas that must respond to a read: a number, one, local, quorum or all."),
-    option("-w", type=COUNT, help="Replicas that must store a write on disk: a number, one, local, quorum or all."),
+    option(
+        "-r",
+        type=COUNT,
+        multiple=True,
+        help="Replicas that must respond to a read: a number, one, local, quorum or all.",
+    ),
+    option(
+        "-w",
+        type=COUNT,
+        multiple=True,
+        help="Replicas that must store a write on disk: a number, one, local, quorum or all.",
+    ),
     option(
         "--max-staleness",
         "max_staleness_s",
@@ -75,6 +100,20 @@ workload_options = combine_options(
         help="Let reads be this far behind, such as 2s. The writes are strong.",
     ),
 )
+
+
+def take_quorums(given: dict[str, Any], *, is_levels: bool) -> tuple[tuple[Count, Count], ...]:
+    """Return the pairs of -w and -r that the profile `levels` adds. Any other profile keeps one of each in `given`."""
+    reads, writes = given["r"], given["w"]
+    if not is_levels:
+        if len(reads) > 1 or len(writes) > 1:
+            raise click.UsageError("Repeated option: only --profile levels takes -r or -w more than once.")
+        given |= {"r": next(iter(reads), None), "w": next(iter(writes), None)}
+        return ()
+    if "local" in (*reads, *writes):
+        raise click.UsageError("Not supported: --profile levels measures `local` by itself if the cluster has sites.")
+    given |= {"r": None, "w": None}
+    return tuple(product(writes or [1], reads or [1])) if reads or writes else ()
 
 
 def take_workload(given: dict[str, Any]) -> Workload | None:
@@ -85,11 +124,14 @@ def take_workload(given: dict[str, Any]) -> Workload | None:
     if not fields:
         return None
     if ycsb := fields.get("ycsb"):
-        fields.setdefault("distribution", "latest" if ycsb == "d" else "zipf")
+        fields.setdefault("distribution", "latest" if ycsb == "d" else "scrambled")
+    if "zipf_exponent" in fields:
+        fields.setdefault("distribution", "zipf")
     workload = Workload(**fields)
     is_bounded = workload.max_staleness_s is not None
     conflicts = (
         ("reads", ycsb, "--workload, which has its own mix"),
+        ("zipf_exponent", workload.distribution == "uniform", "--distribution uniform"),
         ("r", is_bounded, "--max-staleness, which replaces it"),
         ("max_staleness_s", workload.consistency != "strong", f"--consistency {workload.consistency}"),
         ("max_staleness_s", "scan" in workload.mix, f"--workload {ycsb}, because a scan takes no bound"),

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 _COLUMNS = ("name", "state", "zone", "http", "keys", "size", "in_sync", "compared")
 _RARE_COLUMNS = {"hints": "0", "oldest_hint": "0 s", "superseded": "0", "quarantined": "0"}
 """The columns that the table shows only if some member's value is not the usual one."""
+SIMILAR_SHARE = 0.9
+"""A member with less than this share of another's keys looks as if it had lost some."""
 _CLUSTER_FIELDS = ("cluster_name", "cluster_id", "epoch", "n", "partitions", "moving", "sites", "site_tolerance")
 """The fields of a node's `GET /v1/cluster` response that `kvstore status` copies unchanged into its JSON output."""
 
@@ -94,9 +96,20 @@ def status_command(options: CliOptions) -> None:
     )
     if rows and not wants_json(options.output):
         print(f"\nReplicas per key: N = {newest.replica_count}. Epoch: {newest.epoch}.")
+        counts = [row["keys"] for row in rows if row["keys"] is not None]
+        if counts and min(counts) < SIMILAR_SHARE * max(counts):
+            print(_explain_key_counts(len(rows), newest.replica_count))
         if newest.sites:
             print()
             print_sites(cluster)
+
+
+def _explain_key_counts(members: int, replicas: int) -> str:
+    share = "stores only its share of the keys, and " if members > replicas else ""
+    return (
+        f"The key counts differ. Each member {share}counts its keys in the background, which can lag by minutes. "
+        "The column IN SYNC shows whether the replicas have the same data."
+    )
 
 
 def _sites_from_within(newest: ClusterOverview, members: Mapping[str, NodeStatus]) -> list[Row]:

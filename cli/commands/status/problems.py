@@ -1,12 +1,13 @@
 """Fetches the list of problems from a node. If that fails, and for a file or etcd, it builds a partial list."""
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.api.paths import CLUSTER, COPY_MARKS, POLICIES
 from kvstore.cli.common.admin.client import DiscoveredNodes, NodeStatus
@@ -39,14 +40,26 @@ class ProblemList(msgspec.Struct):
 
 
 def print_problems(problems: Iterable[StoreProblem]) -> None:
+    """Print each reason once, and name the other members that have it too."""
     counts: Counter[str] = Counter()
+    similar: defaultdict[tuple[str, ...], list[StoreProblem]] = defaultdict(list)
     for problem in problems:
+        similar[_reason_of(problem)].append(problem)
+    for problem, *others in similar.values():
         counts[problem.title] += problem.prefix is not None or problem.token is not None
         if counts[problem.title] <= LINES_PER_KIND_MAX:
-            note(as_text(problem))
+            names = ", ".join(str(other.member) for other in others)
+            cause = f"{problem.cause.rstrip('.')}. The same applies to {names}." if others else problem.cause
+            note(as_text(replace(problem, cause=cause)))
     for title, count in counts.items():
         if count > LINES_PER_KIND_MAX:
             note(f"{title}: {count - LINES_PER_KIND_MAX} more. `kvstore status -o json` lists them all.")
+
+
+def _reason_of(problem: StoreProblem) -> tuple[str, ...]:
+    """Return the texts of a problem, without the first mention of its member."""
+    cause = problem.cause.replace(problem.member, "", 1) if problem.member else problem.cause
+    return problem.kind, cause, problem.action
 
 
 async def fetch_problems(nodes: Nodes, discovered: DiscoveredNodes, members: Sequence[NodeStatus]) -> ProblemList:

@@ -146,6 +146,7 @@ class _Routes:
             options["access"] = Access(_SAMPLED_KINDS[path], is_write=method != "GET")
         if self._parsers[parser].has_level:
             options["find_key_use"] = _KEY_USES[parser]
+        options["is_polled"] = path == paths.BATCH or (method == "GET" and path != paths.KEYS)
         check = partial(_check_headers, AcceptedHeaders(method, path), check)
         route = Route(
             requires, kind, self._parsers[parser], parse_name, operation_name(method, path), serve, check, **options

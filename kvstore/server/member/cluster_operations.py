@@ -1,6 +1,7 @@
 """Passes requests from the HTTP server to the cluster components, or rejects them if this node is not serving."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Literal
 
 from kvstore.api.bodies.hot_keys import HotKeysReport
@@ -19,6 +20,7 @@ from kvstore.cluster.model.requests import ListRequest, ReplicasUnavailable
 from kvstore.cluster.node import ClusterNode, version_of
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired
 from kvstore.cluster.protocol.messages.stats import StatsRequest
+from kvstore.cluster.quotas.census import take_census
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.tokens.register import TokenRegister
 from kvstore.cluster.watching.events import WatchUnavailable
@@ -78,6 +80,7 @@ class ClusterOperations:
         self._not_serving = _NotServing(state)
         self.admin = cluster.admin
         self.quota_usage = cluster.quotas.current_usage
+        self.take_census = partial(take_census, cluster.internal_keys)
         self.last_quota_usage = cluster.quotas.usage
         self.token_store = NodeTokenStore(state, cluster)
         cluster.rebalancer.expire_tokens = self.token_store.expire_all

@@ -4,9 +4,11 @@ A caller is told a prefix only if its token covers some of the keys under it.
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from kvstore.cluster.model.consistency import LOCAL
 from kvstore.cluster.model.consistency_policies import Demand
+from kvstore.cluster.model.policies import PolicyTable
 from kvstore.cluster.model.problems import StoreProblem
 from kvstore.server.auth.permissions import PermissionSet
 from kvstore.server.auth.visibility import permitted_ranges
@@ -57,6 +59,23 @@ def blocked_prefix_problems(availability: Availability, permissions: PermissionS
             f"Prefix blocked: {HIDDEN} needs more replicas than are available. {missing}",
             "Start or repair the missing members.",
         )
+
+
+def newly_blocked(availability: Availability, before: PolicyTable, after: PolicyTable, prefix: bytes) -> Iterator[str]:
+    """Describe the requests that a change of the prefix's policy would make fail because of the missing members."""
+
+    def blocked_under(table: PolicyTable) -> list[Demand]:
+        policy = table.policy_of(prefix)
+        demands = [Demand(prefix.decode(), name, value) for name in _FAILING if (value := getattr(policy, name))]
+        return replace(availability, demands=demands).blocked()
+
+    known = {demand.setting for demand in blocked_under(before)}
+    for demand in blocked_under(after):
+        if demand.setting not in known:
+            yield (
+                f"With {_settings([demand])}, {_FAILING[demand.setting]} fail at once, because too few replicas are "
+                f"available. Missing: {list_members(availability.missing)}."
+            )
 
 
 def _settings(demands: Sequence[Demand]) -> str:

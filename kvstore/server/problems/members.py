@@ -49,17 +49,22 @@ def local_problems(overview: Overview) -> Iterator[StoreProblem]:
     if reasons := convergence.get("purge_held_back_by"):
         yield Kind.PURGE_BLOCKED.problem(f"{node} cannot purge old tombstones: {'; '.join(reasons)}", member=node)
     for candidate in overview.get("candidates", ()):
-        yield Kind.WAITING_TO_JOIN.problem(
-            f"{candidate['name']} ({candidate['peer']}) is waiting to join the cluster.",
-            _admission_advice(overview, candidate["name"]),
-        )
+        node = f"{candidate['name']} ({candidate['peer']})"
+        if candidate.get("was_removed"):
+            cause = f"{node} was removed from the cluster, and can be stopped."
+            yield Kind.REMOVED_NODE.problem(cause, _admission_advice(overview, candidate))
+        else:
+            cause = f"{node} is waiting to join the cluster."
+            yield Kind.WAITING_TO_JOIN.problem(cause, _admission_advice(overview, candidate))
 
 
-def _admission_advice(overview: Overview, name: str) -> str:
+def _admission_advice(overview: Overview, candidate: Overview) -> str:
     """Offer a replacement while a member is down, because a join would leave that member its replicas."""
-    commit = "check `kvstore cluster plan`, and run `kvstore cluster commit`."
+    name, commit = candidate["name"], "check `kvstore cluster plan`, and run `kvstore cluster commit`."
     if any(re.fullmatch(rf"(join|replace \S+) {re.escape(name)}", step) for step in overview.get("staged") or ()):
         return f"Its admission is staged. To start it, {commit}"
+    if candidate.get("was_removed"):
+        return f"It serves no keys. Only if you want it back, run `kvstore cluster join {name}`."
     join = f"run `kvstore cluster join {name}`. Then {commit}"
     if not (down := [member["name"] for member in overview["members"] if member["state"] == "down"]):
         return f"To admit it, {join}"

@@ -11,7 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from kvstore.cluster.model.stats import LatencyStats, StatsSample
+from kvstore.api.operations import OPERATIONS
+from kvstore.cluster.model.stats import LatencyStats, StatsSample, TrafficStats
 from kvstore.cluster.node import ClusterNode
 from kvstore.server.file_probe import FileProbe
 from kvstore.server.metrics import VERSION, LatencySeries, Metrics, OperationKey
@@ -25,6 +26,7 @@ DISK_PROBES = 5
 """The number of recent commits that are needed for a meaningful median of the commit latency."""
 DISK_PROBE_TIMEOUT_S = 0.4
 """The longest time that a statistics request waits for the commits that probe the disk."""
+_WRITES = {"delete prefix", *OPERATIONS} - {"get"}
 
 
 class _CounterSnapshot(NamedTuple):
@@ -33,6 +35,7 @@ class _CounterSnapshot(NamedTuple):
     at_s: float
     cpu_s: float
     requests: Mapping[OperationKey, LatencySeries]
+    weak_write_batches: int
 
 
 class NodeStats:
@@ -110,6 +113,7 @@ class NodeStats:
             version=VERSION,
             uptime_s=int(last.at_s - self._started_s),
             data_bytes=data_bytes,
+            weak_writes=sum(map(_weak_writes_in, requests)) + last.weak_write_batches - first.weak_write_batches,
         )
 
     async def _probe_disk(self) -> None:
@@ -134,7 +138,13 @@ class NodeStats:
         return LatencyStats(times.p50_ms, max(times.p99_ms, so_far_ms), max(times.now_ms, so_far_ms))
 
     def _snapshot_counters(self) -> _CounterSnapshot:
-        return _CounterSnapshot(self._now_s(), time.process_time(), self._metrics.operations())
+        return _CounterSnapshot(
+            self._now_s(), time.process_time(), self._metrics.operations(), self._metrics.weak_write_batches
+        )
+
+
+def _weak_writes_in(row: TrafficStats) -> int:
+    return row.count if row.level in ("weak", "eventual") and row.operation in _WRITES else 0
 
 
 def _size_of_files(directory: Path) -> int:

@@ -1,9 +1,11 @@
 """The combinations of a consistency level, W and R that are worth comparing, and what each one guarantees."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
 from kvstore.api.parsers.durations import duration_text
+from kvstore.cluster.model.consistency import Level, quorum_size
 from kvstore.values import Consistency, Count
 
 GUARANTEES = {
@@ -77,6 +79,11 @@ def choices_for(n: int) -> list[Choice]:
     pairs = {(w, r) for w in (1, quorum, n) for r in (1, quorum, n + 1 - w) if r + w <= n + 1}
     weak = [Choice("weak", w, r, n) for w, r in sorted(pairs, key=lambda pair: (-sum(pair), -pair[0]))]
     return [Choice("strong", quorum, quorum, n), *weak, Choice("eventual", 1, 1, n)]
+
+
+def requested_choices(n: int, quorums: Iterable[tuple[Count, Count]]) -> list[Choice]:
+    """Return a weak choice for each pair of W and R. Raises ValueError if a number does not fit `n` replicas."""
+    return [Choice("weak", quorum_size(Level.WEAK, n, w), quorum_size(Level.WEAK, n, r), n) for w, r in quorums]
 
 
 def session_and_bounded_choices(n: int, bound_s: float) -> list[Choice]:

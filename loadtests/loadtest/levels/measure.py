@@ -12,7 +12,13 @@ from kvstore.backends.credentials import Credentials
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
 from kvstore.errors import KvstoreError
-from kvstore.loadtest.levels.choices import Choice, choices_for, local_choices, session_and_bounded_choices
+from kvstore.loadtest.levels.choices import (
+    Choice,
+    choices_for,
+    local_choices,
+    requested_choices,
+    session_and_bounded_choices,
+)
 from kvstore.loadtest.levels.members import Members
 from kvstore.loadtest.levels.requests import Requests
 from kvstore.loadtest.levels.samples import ChoiceSamples, Samples, breaks_bound, is_violation, percentile
@@ -145,7 +151,8 @@ class Measurement:
     def _choices(self) -> list[Choice]:
         n, bound_s = self._members.n, self._settings.bound_s
         local = [choice for choice in local_choices(self._members.replicas_per_site) if self._pairs[choice.read_site]]
-        return [*choices_for(n), *local, *session_and_bounded_choices(n, bound_s)]
+        plain = dict.fromkeys([*choices_for(n), *requested_choices(n, self._settings.quorums)])
+        return [*plain, *local, *session_and_bounded_choices(n, bound_s)]
 
     async def _replication_ms(self, user: _User) -> float | None:
         """Return the time after which 90% of writes with w=1 are visible at another node, or None if all fail."""

@@ -178,9 +178,14 @@ def _exception_warnings(choices: Sequence[ChoiceResult]) -> Iterator[str]:
 def _bottleneck_warnings(samples: Samples) -> Iterator[str]:
     cpu_share = samples.cpu_seconds / samples.seconds if samples.seconds else 0
     late_ms = percentile(samples.late_ms, 90) or 0
-    if cpu_share > CPU_SHARE_MAX or late_ms > LATE_MS_MAX:
+    if cpu_share > CPU_SHARE_MAX:
         yield (
             f"The load generator was a bottleneck: it used {cpu_share:.0%} of a core, and sent a tenth of the delayed "
             f"reads at least {late_ms:.1f} ms late. Latencies are too high, and stale shares too low. Use fewer "
             "--users or an idle machine."
+        )
+    elif late_ms > LATE_MS_MAX:
+        yield (
+            f"A tenth of the delayed reads were sent at least {late_ms:.1f} ms late, so stale shares are too low. The "
+            f"load generator used only {cpu_share:.0%} of a core, so other programs probably keep this machine busy."
         )

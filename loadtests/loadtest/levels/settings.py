@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from kvstore.loadtest.workload import Workload
+from kvstore.values import Count
 
 USERS = 10
 BOUND_S = 1.0
@@ -17,6 +18,8 @@ class Settings:
     """The workload whose latencies are measured. Without one, they are those of the probes for stale reads."""
     policy_arguments: tuple[str, ...]
     """The end of the recommended command: the options that reach the cluster, and the prefix."""
+    quorums: tuple[tuple[Count, Count], ...] = ()
+    """Further pairs of W and R to measure at the weak level."""
 
     @property
     def reads_percent(self) -> float:
@@ -38,5 +41,5 @@ class Settings:
             return None
         return (
             f"The workload has {self.reads_percent:g}% reads on {workload.keys:,} keys of {workload.value_bytes:,} "
-            f"bytes, with the {workload.distribution} distribution."
+            f"bytes, with {workload.distribution_text}."
         )

@@ -257,9 +257,9 @@ class SqliteReader:
 
         Hashes are uniformly distributed, so the first rows of the range are a fair sample.
         """
-        ((rows, values, size, last),) = await self.fetch_step(schema.ESTIMATE_SIZE, (start, end, SAMPLE_ROWS))
+        ((rows, size, last),) = await self.fetch_step(schema.ESTIMATE_SIZE, (start, end, SAMPLE_ROWS))
         scale = 1 if rows < SAMPLE_ROWS else (end - start) / (last + 1 - start)
-        return round(values * scale), round(size * scale)
+        return round(rows * scale), round(size * scale)
 
     async def expiring(
         self, prefix: bytes, after: bytes, from_ms: int, until_ms: int, limit: int

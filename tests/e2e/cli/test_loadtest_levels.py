@@ -223,7 +223,7 @@ def test_workload_is_obeyed_and_the_recommended_command_runs(tmp_path):
     assert 0.05 < len(sizes) / len(proxy.requests) < 0.4
 
 
-@pytest.mark.parametrize("option", ["--consistency=weak", "-r=1", "-w=1", "--workload=e"])
+@pytest.mark.parametrize("option", ["--consistency=weak", "--workload=e"])
 def test_option_that_levels_cannot_obey_is_refused(tmp_path, option):
     run = Cli([f"file:{tmp_path / 'app.db'}"])(*levels(tmp_path), *option.split("="))
     assert (run.code, f"--profile levels cannot be combined with {option.split('=')[0]}" in run.err) == (2, True)

@@ -124,3 +124,54 @@ def test_worker_on_another_machine_needs_the_same_scenario(tmp_path, scenario, w
         assert (master.returncode, worker.code) == (1, 2), (out, err, worker.err)
         assert b"Different scenarios" in out
         assert "Different scenarios" in worker.err
+
+
+IMPORTS = "from locust import *\nfrom kvstore.integrations.locust import KvstoreUser\n"
+TASK_SET = """
+class Shopper(KvstoreUser):
+    @task
+    class Browse(TaskSet):
+        wait_time = constant(0)
+
+        @task
+        def look(self):
+            self.client.get("a")
+"""
+HALF_EMPTY = """
+class Shopper(KvstoreUser):
+    @task
+    def look(self):
+        self.client.get("a")
+
+    @task
+    def think(self):
+        pass
+"""
+
+
+def run_source(tmp_path, source, *options):
+    (scenario := tmp_path / "locustfile.py").write_text(IMPORTS + source)
+    arguments = "loadtest", "-f", str(scenario), "--profile=soak", "--time=3s", f"--report={tmp_path / 'report'}"
+    return Cli([f"file:{tmp_path}/store.db"])(*arguments, *options, "--", "--no-judge")
+
+
+@pytest.mark.extended
+@pytest.mark.alone
+@pytest.mark.parametrize("source", [TASK_SET, HALF_EMPTY], ids=["task set", "empty tasks"])
+def test_rate_counts_the_requests_that_are_sent(tmp_path, source):
+    result = run_source(tmp_path, source, "--rate=50")
+    (row,) = rows(tmp_path / "report").values()
+    assert 120 <= row["measured"]["requests"] <= 180, result.out.decode()
+
+
+@pytest.mark.extended
+def test_fixed_count_is_refused_at_a_rate(tmp_path):
+    result = run_source(tmp_path, f"{HALF_EMPTY}    fixed_count = 1", "--rate=50")
+    assert (result.code, "Shopper has a fixed_count" in result.err) == (2, True), result.err
+
+
+@pytest.mark.extended
+def test_scenario_that_sets_an_exit_code_fails(tmp_path):
+    listener = "events.quitting.add_listener(lambda environment, **_: setattr(environment, 'process_exit_code', 3))"
+    result = run_source(tmp_path, HALF_EMPTY + listener, "--users=1")
+    assert (result.code, b"the scenario set the exit code 3" in result.out) == (1, True), result.out.decode()

@@ -9,7 +9,8 @@ from kvstore.tls.authority import Authority
 from tests.e2e.deploy.production_guide import ADDRESSES
 from tests.e2e.deploy.proxies import running_proxy, single_node
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.console import card, click, cluster_with_tokens, create_token, launch_browser, sign_in
+from tests.support.console import call_as_root, card, click, cluster_with_tokens, create_token, launch_browser, sign_in
+from tests.support.http_client import until_ok
 from tests.support.tls_cluster import client_context
 from tests.support.tokens import ROOT_TOKEN
 
@@ -36,6 +37,7 @@ def test_console_shows_the_lost_quorum_on_every_load(proxy: str, survivor: str, 
         page.goto(f"https://127.0.0.1:{port}/ui")
         sign_in(page, ROOT_TOKEN if user == "root" else create_token(cluster, user, "read:app/"))
         expect(page.get_by_role("banner")).to_contain_text("node n1")
+        until_ok(lambda: call_as_root(cluster, "PUT", "/v1/kv/app/key?w=all", b"kept"))
         cluster.kill(*cluster.others(survivor))
         if user == "root":
             expect(page.get_by_role("banner")).to_contain_text(f"node {survivor}")
@@ -45,6 +47,11 @@ def test_console_shows_the_lost_quorum_on_every_load(proxy: str, survivor: str, 
         for _ in range(10):
             assert page.reload().status == 200
             expect(card(page, "No quorum")).to_be_visible()
+        for _ in range(10 if user == "root" else 0):
+            page.goto(f"https://127.0.0.1:{port}/ui#key?key=app/key")
+            expect(page.locator("section.value, section.bad")).to_contain_text("kept")
+            expect(page.locator("section.warn")).to_contain_text("out of date")
+            page.goto(f"https://127.0.0.1:{port}/ui#new")
 
 
 @pytest.mark.parametrize("scheme", ["https", "http"])

@@ -36,13 +36,14 @@ def test_stale_read_is_a_violation_unless_an_exception_applies(choice, receipt, 
     assert is_violation(choice, Written("key", "2", choice.level, choice.w, choice.n, receipt), stale) is expected
 
 
-@pytest.mark.parametrize(("cpu_seconds", "late_ms", "warns"), [(1, 1, False), (9, 1, True), (1, 20, True)])
+@pytest.mark.parametrize(("cpu_seconds", "late_ms", "warns"), [(1, 1, False), (9, 1, True), (0.6, 20, False)])
 def test_busy_load_generator_gets_a_warning(cpu_seconds, late_ms, warns):
     members = Members(2, ("n1", "n2"), {"n1": "", "n2": ""}, ())
     result = summarize(
         Samples(seconds=10, cpu_seconds=cpu_seconds, late_ms=[late_ms]), members, Settings(10, 1, None, ())
     )
     assert any("bottleneck" in warning for warning in result.warnings) is warns
+    assert any("20.0 ms late" in warning for warning in result.warnings) is (late_ms == 20)
 
 
 @pytest.mark.parametrize(("stale", "text"), [(0, "0%"), (1, "0.1%"), (5000, "50%"), (9999, "99.9%"), (10_000, "100%")])

@@ -29,13 +29,24 @@ def run(workload: Workload, seed: int | None = 1, count: int = DRAWS) -> list[Op
     return operations
 
 
+@pytest.mark.parametrize("keys", [1_000, 100_000])
+def test_scrambled_keys_are_as_popular_as_in_ycsb(keys):
+    """YCSB's ScrambledZipfianGenerator divides the weight of a rank by 26.469, the sum of all weights."""
+    rng = Random(1)
+    counts = [
+        count for _, count in Counter(DISTRIBUTIONS["scrambled"](rng, keys, 0.99) for _ in range(DRAWS)).most_common(2)
+    ]
+    assert all(is_near(count, rank**-0.99 / 26.469 + 0.7 / keys) for rank, count in enumerate(counts, 1))
+
+
+@pytest.mark.parametrize("exponent", [0.2, 0.99, 1, 1.5])
 @pytest.mark.parametrize("keys", [1, 2, 30])
-@pytest.mark.parametrize("name", DISTRIBUTIONS)
-def test_each_key_is_drawn_with_its_probability(name: str, keys: int) -> None:
-    falling = [rank**-0.99 for rank in range(1, keys + 1)]
+@pytest.mark.parametrize("name", ["uniform", "zipf", "latest"])
+def test_each_key_is_drawn_with_its_probability(name: str, keys: int, exponent: float) -> None:
+    falling = [rank**-exponent for rank in range(1, keys + 1)]
     weights = {"uniform": [1.0] * keys, "zipf": falling, "latest": falling[::-1]}[name]
     rng = Random(1)
-    counts = Counter(DISTRIBUTIONS[name](rng, keys) for _ in range(DRAWS))
+    counts = Counter(DISTRIBUTIONS[name](rng, keys, exponent) for _ in range(DRAWS))
     assert set(counts) == set(range(keys))
     assert all(is_near(counts[key], weight / sum(weights)) for key, weight in enumerate(weights))
 

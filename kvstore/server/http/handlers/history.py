@@ -7,12 +7,13 @@ from functools import partial
 from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Struct, UnsetType, defstruct, to_builtins
+from msgspec.structs import replace
 
 from kvstore.api.bodies.policy_json import settings_json
 from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.paths import value_fields
 from kvstore.api.rules import validation
-from kvstore.api.rules.policy_harms import policy_harms
+from kvstore.api.rules.policy_harms import PresentUsage, policy_harms
 from kvstore.api.rules.policy_warnings import LOSS_CODE, loss_fields, loss_refusal, policy_warnings
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.history.policies import LossNotAccepted, NeedsMoreMembers, NotInForce, TooManyPolicies
@@ -45,6 +46,8 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import register_errors, require_upgraded_members
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
+from kvstore.server.problems.availability import judge
+from kvstore.server.problems.blocked_prefixes import newly_blocked
 from kvstore.storage.ballot import version_text
 
 BODY_BYTES_MAX = 1_024
@@ -116,10 +119,25 @@ async def update_policy(context: RequestContext) -> Response:
 async def find_harms(context: RequestContext) -> Response:
     body = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, PolicyUpdateBody))
     update = validation.policy_update(_given_settings(body), "body")
-    harms = policy_harms(
-        await _read_table(context), context.params.prefix.encode(), update, partial(_may_list, context)
+    prefix, before = context.params.prefix.encode(), await _read_table(context)
+    after = before.with_policy(prefix, update, context.service.wall_ms())
+    harms = replace(
+        policy_harms(before, prefix, update, partial(_may_list, context)),
+        blocked=tuple(newly_blocked(judge(context.service.view), before, after, prefix)),
+        usage=await _present_usage(context, before, after) if update.keys_max or update.bytes_max else None,
     )
     return json_response(to_builtins(harms))
+
+
+async def _present_usage(context: RequestContext, before: PolicyTable, after: PolicyTable) -> PresentUsage:
+    """Take the members' tally if it is for the same limits of history, and count the prefix otherwise."""
+    cluster, prefix, timeout_s = context.service.cluster, context.params.prefix.encode(), context.params.timeout_s / 2
+    context.exclude_from_latency()
+    has_tally = prefix in before.quotas() and before.history_limits_under(prefix) == after.history_limits_under(prefix)
+    if has_tally and (used := (await cluster.quota_usage(timeout_s / 2, [prefix])).get(prefix)):
+        return PresentUsage(used.keys, used.size, is_complete=True)
+    used, is_complete = await cluster.take_census(prefix, after, context.service.view.cluster_time_ms(), timeout_s)
+    return PresentUsage(used.keys, used.size, is_complete)
 
 
 def _given_settings(body: Struct) -> dict[PolicySetting, int | str | None]:

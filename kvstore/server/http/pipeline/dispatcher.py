@@ -144,6 +144,8 @@ class Dispatcher:
             self._guard.check(request)
             raise no_route_problem(request.method, by_method)
         context.operation = route.operation
+        if route.is_polled and request.headers.get("X-Requested-With") == "console":
+            context.operation = NO_OPERATION
         if has_new_headers := route.check_headers not in context.parse_cache:
             self._guard.check(request)
         context.query = query

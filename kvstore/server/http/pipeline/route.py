@@ -41,6 +41,8 @@ class Route[Context](ProtectedRoute):
     """Finds the keys whose policies apply. Every route with a consistency level has it."""
     access: Access | None = None
     """How the key or name in the path counts in the sample of hot keys, or None if it does not count."""
+    is_polled: bool = False
+    """Whether the console reads the route periodically. Its requests then count as monitoring, not as operations."""
     is_rate_limited: bool = True
     """Whether a request counts against its token's rate limit. A request of the kind VITAL never does."""
     renewal: Route[Context] | None = None

@@ -68,3 +68,28 @@ def test_removed_node_says_so_and_calls_no_member_down(browser: Browser, nodes: 
     with open_console(browser, nodes.url("n3")) as page:
         sign_in(page, token)
         expect(page.get_by_role("main")).to_contain_text("This node was removed")
+
+
+def test_members_show_a_staged_leave_and_say_that_the_removed_node_can_be_stopped(
+    browser: Browser, nodes: ClusterHarness
+) -> None:
+    until_ok(lambda: call_as_root(nodes, "POST", "/v1/cluster/replicas", {"replicas": 2}))
+    until_ok(lambda: call_as_root(nodes, "POST", "/v1/cluster/leave", {"name": "n3"}))
+    with open_console(browser, nodes.url("n1")) as page:
+        sign_in(page)
+        expect(card(page, "Staged membership change")).to_contain_text("leave n3")
+        until_ok(lambda: call_as_root(nodes, "POST", "/v1/cluster/commit"))
+        expect(card(page, "Removed, and can be stopped")).to_contain_text("n3")
+        expect(card(page, "New node")).to_have_count(0)
+        expect(card(page, "Staged membership change")).to_have_count(0)
+
+
+def test_polling_of_the_console_does_not_count_as_failed_requests(browser: Browser, nodes: ClusterHarness) -> None:
+    with open_console(browser, nodes.url("n1")) as page:
+        sign_in(page)
+        expect(card(page, "All nodes are healthy")).to_be_visible()
+        nodes.kill("n2", "n3")
+        expect(page.get_by_text("Locks: unavailable")).to_be_visible()
+        metrics = call_as_root(nodes, "GET", "/metrics").body.decode()
+        assert re.search(r'kvstore_requests_total{.*status="50[34]"', metrics)
+        assert re.findall(r'kvstore_operations_total{.*status="50.*', metrics) == []

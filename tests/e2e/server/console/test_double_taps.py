@@ -88,3 +88,20 @@ def test_question_of_the_consistency_page_ignores_taps(page: Page) -> None:
     open_page(page, "levels")
     page.get_by_label("Key", exact=True).fill("tap/key")
     assert_question_waits(page, "Delete strong", "Delete the key")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("fragment", "opener"),
+    [
+        ("keys?prefix=tap/", "Delete folder"),
+        ("key?key=tap/key", "Delete"),
+        ("history?key=tap/key", "Restore this version"),
+    ],
+)
+def test_second_tap_reaches_no_link_behind_a_question(page: Page, fragment: str, opener: str) -> None:
+    open_page(page, fragment)
+    page.get_by_role("button", name=opener, exact=True).first.click()
+    expect(page.locator("dialog:modal[role=alertdialog]")).to_be_visible()
+    click(page.get_by_role("alertdialog"), "Cancel")
+    expect(page.get_by_role("button", name=opener, exact=True).first).to_be_visible()

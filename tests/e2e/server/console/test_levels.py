@@ -108,3 +108,12 @@ def test_write_that_reached_no_replica_is_not_shown_as_ok(browser: Browser, tmp_
         row = page.locator(".attempts tbody tr")
         expect(row.locator(".badge.warn")).to_have_text("unreplicated")
         expect(row).to_contain_text(re.compile("hinted=1 unreplicated=1.*No replica has this write"))
+
+
+@pytest.mark.extended
+def test_result_of_a_read_is_in_view_on_a_phone(page: Page, cluster: ClusterHarness) -> None:
+    until_ok(lambda: call_as_root(cluster, "PUT", "/v1/kv/console/try", b"on-the-phone"))
+    sign_in(page)
+    follow(page, "Consistency levels")
+    page.get_by_role("button", name="Read strong").click()
+    expect(page.get_by_text("on-the-phone").first).to_be_in_viewport(ratio=1)

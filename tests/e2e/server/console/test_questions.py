@@ -26,7 +26,7 @@ def put(cluster: ClusterHarness, key: str, value: bytes = b"v", **query: str) ->
     until_ok(lambda: call_as_root(cluster, "PUT", kv_path(key, **query), value))
 
 
-def decline(page: Page, text: str) -> None:
+def decline(page: Page, text: str | re.Pattern[str]) -> None:
     question = page.get_by_role("alertdialog")
     expect(question).to_contain_text(text)
     expect(question.get_by_role("button", name="Cancel")).to_be_focused()
@@ -96,11 +96,44 @@ def test_size_limit_is_questioned_only_if_a_value_exceeds_it(page: Page, cluster
     decline(page, "Maximum value size will be 500 B, but size/own/large")
 
 
-def test_administrator_who_cannot_read_is_told_that_the_usage_is_unknown(page: Page, cluster: ClusterHarness) -> None:
+def test_question_has_the_usage_that_the_quota_then_counts(page: Page, cluster: ClusterHarness) -> None:
+    change(cluster, "blind/", keep_versions=3)
+    for _ in range(5):
+        put(cluster, "blind/a", bytes(93), w="all")
     open_policies(page, create_token(cluster, "blind", "admin:blind/"))
+    action(page, "blind/", "Edit").press("Enter")
+    save(page, bytes_max="100")
+    expect(page.get_by_role("alertdialog")).to_contain_text("the prefix already holds 400 B")
+    click(page, "Save anyway")
+    expect(page.get_by_text("400 B of 100 B")).to_be_visible()
+
+
+def test_shown_numbers_and_durations_are_accepted(page: Page, cluster: ClusterHarness) -> None:
+    open_policies(page)
     click(page, "New policy")
-    save(page, keys_max="5")
-    decline(page, "The usage is unknown, because your token may not read these keys")
+    save(page, prefix="typed/", keys_max="12,000", bytes_max="1.2 MiB", keep_versions="3", keep_for="1 h 30 min")
+    expect_success(page)
+    expected = {"keys_max": 12_000, "bytes_max": 1_258_292, "keep_versions": 3, "keep_for": "90m"}
+    assert stored(cluster)["typed/"] == expected
+    follow(page, "Tokens")
+    submit(page, "New token", name="typed", lifetime="2 d 3 h", **{"Rate limit": "1,000/s"})
+    expect(page.get_by_role("dialog").locator(".secret")).to_be_visible()
+    assert stored_tokens(cluster)["typed"]["rate"] == "1000/s"
+
+
+def test_new_key_without_a_name_or_with_broken_json_is_questioned(page: Page, cluster: ClusterHarness) -> None:
+    page.goto("/ui#new?prefix=odd/")
+    sign_in(page)
+    page.get_by_label("Value", exact=True).fill('{"a": 1,}')
+    click(page, "Save")
+    decline(page, "The key has no name")
+    page.get_by_label("Key", exact=True).fill("odd/a")
+    click(page, "Save")
+    decline(page, "starts like JSON, but is not valid")
+    assert call_as_root(cluster, "GET", "/v1/count?prefix=odd/").json()["count"] == 0
+    click(page, "Save")
+    click(page, "Store as text")
+    expect(page.locator("section.value")).to_contain_text("text/plain")
 
 
 def test_administrator_of_a_prefix_is_asked_before_a_hidden_size_limit_applies(

@@ -97,6 +97,7 @@ def describe_cluster(service: HttpService) -> dict[str, Any]:
     """Return the members and the partition placement as this node knows them."""
     view = service.view
     sites = judge(view).sites() if view.topology.sites else []
+    removed = {member.name for member in view.topology.removed}
     return {
         "cluster_name": view.cluster_name,
         "cluster_id": view.topology.cluster_id,
@@ -110,7 +111,8 @@ def describe_cluster(service: HttpService) -> dict[str, Any]:
         "site_tolerance": describe_tolerance(sites) if sites else None,
         "broken_links": view.broken_links,
         "candidates": [
-            {"name": node.name, "peer": node.peer, "zone": node.zone} for node in service.cluster.admin.candidates()
+            {"name": node.name, "peer": node.peer, "zone": node.zone, "was_removed": node.name in removed}
+            for node in service.cluster.admin.candidates()
         ],
         "just_admitted": service.cluster.admin.just_admitted(),
         "removed": view.is_removed,

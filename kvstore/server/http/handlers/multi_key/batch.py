@@ -104,6 +104,8 @@ async def post_batch(context: RequestContext) -> Response:
     if is_weak_by_default and any(summarize(operation).op in CHANGE_NAMES for operation in operations):
         context.upgrade_to_strong()  # The node's default level never weakens a change.
     context.count_operations(len(operations))
+    if context.params.level is not Level.STRONG and any(summarize(each).op != "get" for each in operations):
+        context.service.metrics.weak_write_batches += 1
     service, params, author = context.service, context.params, Author(context.caller.name, exempt_policies=exempted)
     batch = Batch(Kind.BULK, [], params.level, params.writes_needed, params.timeout_s, author)
     batch.reads_needed, batch.max_staleness_s = params.reads_needed, params.max_staleness_s

@@ -51,7 +51,8 @@ def reference_blocks(document: JsonObject) -> Iterator[Block]:
     yield (
         "You can run the examples in this order against a new cluster started with `kvstore dev`. Behind a proxy, use "
         "the proxy's address and path instead. Each example shows the status and the body of its response. `$TOKEN` "
-        "stands for the `token` field of the most recent response that had one."
+        "stands for the `token` field of the most recent response that had one. A cluster with access tokens also "
+        "needs the `Authorization` header, for which `$KVSTORE_TOKEN` must hold your token."
     )
     yield from _general_rules(document)
     first_routes: dict[Row, str] = {}

@@ -27,6 +27,8 @@ async def home(context: RequestContext) -> Response:
         is_for_console = headers.get("X-Requested-With") == "console"
         page = rendering.html_reference(document) if is_for_console else rendering.html_page(document, service.view)
         page = page.replace(EXAMPLE_URL, f"{service.scheme}://{escape(headers.get('Host', ''))}")
+        if service.access is not None:
+            page = rendering.with_token_header(page)
         policy = rendering.CONTENT_SECURITY_POLICY
         lines = f"Content-Type: text/html; charset=utf-8\r\nContent-Security-Policy: {policy}\r\n"
     elif asks_for(headers, "text/markdown"):

@@ -91,6 +91,11 @@ def _markdown(block: Block) -> str:
             return block
 
 
+def with_token_header(page: str) -> str:
+    """Make the examples of an HTML page send the access token, which the command line takes from the same variable."""
+    return page.replace("</b>curl ", '</b>curl -H "Authorization: Bearer $KVSTORE_TOKEN" ')
+
+
 def _html(block: Block) -> str:
     match block:
         case Heading(level, text):

@@ -11,6 +11,9 @@ export const baseUrl = location.origin + basePath;
 // One origin can serve several clusters, and none of them should be sent the token of another.
 const TOKEN_STORAGE_KEY = `kvstore-token${basePath}`;
 const FETCH_TIMEOUT_MS = 10_000;
+/** A proxy usually chooses another node for each attempt, so this many pass over several stopped nodes. */
+const PROXY_ATTEMPTS = 6;
+const PROXY_PAUSE_MS = 25;
 
 /** The `timeout` parameter of the console's requests: how long the node waits for other nodes. */
 export const timeout = "4s";
@@ -43,13 +46,30 @@ export function shared(read) {
 
 let signOutDelay = Promise.resolve();
 
-/** Keep a rejected token from signing the user out until a promise resolves, as that would erase a new secret. */
+/** Keep the dialogs of a rejected token until a promise resolves, as signing out would erase a new secret. */
 export const postponeSignOut = (until) => (signOutDelay = Promise.allSettled([signOutDelay, until]).then(() => {}));
+
+/** Tell a node's error from a proxy's by its content type. */
+export const isFromNode = (contentType) => Boolean(contentType?.startsWith("application/problem+json"));
+
+/** Explain an error that has no text of a node, or the status 0 of a request without a response. */
+export function describeProxyError(status) {
+  const causes = {
+    0: `Connection failed: no response from ${location.host}. Try again, or open the console of another node.`,
+    404: "The proxy does not forward this path (HTTP 404). Check its routes.",
+    413: "The request is too large for the proxy (HTTP 413). Send less, or raise the proxy's limit on bodies.",
+    429: "The proxy limits the rate of requests (HTTP 429). Wait a moment, and try again.",
+  };
+  if (status in causes) return causes[status];
+  return status >= 500
+    ? `The proxy got no response from a node (HTTP ${status}). Try again, and check that the nodes are running.`
+    : `The proxy did not accept the request (HTTP ${status}). Try again, and look for the cause in its log.`;
+}
 
 /** A failed request. The status is 0 if the node did not respond, and `fields` is its error document. */
 export class Problem extends Error {
   constructor(status, detail, fields = {}) {
-    super(withQuotedCode(detail ?? `HTTP ${status}.`));
+    super(withQuotedCode(detail ?? describeProxyError(status)));
     this.status = status;
     this.fields = fields;
   }
@@ -81,44 +101,51 @@ export function requestHeaders() {
  * Send a request and return the response. Throws Problem if there is no response or if its status is 401.
  * Only a read may have a `cancel` signal.
  */
-export async function send(method, path, query = {}, body = undefined, cancel = undefined, moreHeaders = {}) {
+export async function send(method, path, query = {}, options = {}) {
+  const { body, cancel, headers: moreHeaders, isRead = method === "GET" } = options;
   const secret = token.get();
   const headers = { ...requestHeaders(), ...moreHeaders };
   const url = `${baseUrl}${path}?${new URLSearchParams(query)}`;
   const signals = [AbortSignal.timeout(FETCH_TIMEOUT_MS), cancel, (cancel || method === "GET") && pageReads.signal];
-  const options = { method, headers, body, cache: "no-store", signal: AbortSignal.any(signals.filter(Boolean)) };
-  const response = await fetchWithinRate(url, options).catch(() => {
-    throw new Problem(0, `Connection failed: no response from ${location.host}. Try the console on another node.`);
+  const request = { method, headers, body, cache: "no-store", signal: AbortSignal.any(signals.filter(Boolean)) };
+  const response = await fetchRepeatedly(url, request, isRead).catch(() => {
+    throw new Problem(0);
   });
   if (response.headers.has("KV-Time")) clockOffsetMs = Number(response.headers.get("KV-Time")) - Date.now();
   if (response.status !== 401) return response;
-  signOutDelay.then(() => secret === token.get() && dispatchEvent(new Event("unauthenticated")));
+  const announce = (event) => secret === token.get() && dispatchEvent(new Event(event));
+  announce("rejected");
+  signOutDelay.then(() => announce("unauthenticated"));
   throw new Problem(401, "Authentication required: sign in with a valid token.");
 }
 
-/** Fetch, and repeat a request that the token's rate limit rejected if the node asks for only a short wait. */
-async function fetchWithinRate(url, options) {
+/** Repeat a read for which the proxy found no node, and any request for which a rate limit asks only a short wait. */
+async function fetchRepeatedly(url, request, isRead) {
   const deadline = performance.now() + FETCH_TIMEOUT_MS / 2;
-  for (;;) {
-    const response = await fetch(url, options);
-    const waitMs = 1000 * (Number(response.headers.get("Retry-After")) || 1);
-    if (response.status !== 429 || performance.now() + waitMs > deadline) return response;
+  for (let attempt = 1; ; attempt++) {
+    const response = await fetch(url, request);
+    const isLimited = response.status === 429;
+    const foundNoNode = [502, 503, 504].includes(response.status) && !isFromNode(response.headers.get("Content-Type"));
+    const waitMs = isLimited ? 1000 * (Number(response.headers.get("Retry-After")) || 1) : PROXY_PAUSE_MS * attempt;
+    const mayRepeat = isLimited || (isRead && foundNoNode && attempt < PROXY_ATTEMPTS);
+    if (!mayRepeat || performance.now() + waitMs > deadline) return response;
     await sleep(waitMs);
   }
 }
 
-/** Return the error document of a response, or a substitute if a proxy sent a body that is not JSON. */
-export const readProblem = (response) => response.json().catch(() => ({ detail: `HTTP ${response.status}.` }));
+/** Return the error document of a response. It is empty if a proxy sent a body that is not JSON. */
+export const readProblem = async (response) => (await response.json().catch(() => null)) ?? {};
 
 /** Send a GET request and return the JSON body. Throws Problem if the request fails. */
-export const get = async (path, query, cancel) => readJson(await send("GET", path, query, undefined, cancel));
+export const get = async (path, query, cancel) => readJson(await send("GET", path, query, { cancel }));
 
-/** Send a POST request with a JSON body, and return the JSON body of the response. Throws Problem if it fails. */
-export const post = async (path, query, body, cancel) => readJson(await send("POST", path, query, json(body), cancel));
+/** Send a read that needs a JSON body, and return the JSON body of the response. Throws Problem if it fails. */
+export const post = async (path, query, body, cancel) =>
+  readJson(await send("POST", path, query, { body: json(body), cancel, isRead: true }));
 
 /** Send a change with an optional JSON body, and return the JSON body of the response. Throws Problem if it fails. */
 export const write = async (method, path, query, body, headers) =>
-  readJson(await send(method, path, query, body && json(body), undefined, headers));
+  readJson(await send(method, path, query, { body: body && json(body), headers }));
 
 /** A string is taken as JSON that is already encoded. */
 const json = (body) => new Blob([typeof body === "string" ? body : JSON.stringify(body)], { type: "application/json" });
@@ -128,10 +155,10 @@ const parseJson = (text) => JSON.parse(text.replace(/"fence":\s*(\d{16,})/g, '"f
 
 export async function readJson(response) {
   if (!response.ok) {
-    const fields = (await readProblem(response)) ?? {};
-    throw new Problem(response.status, fields.detail ?? `HTTP ${response.status}.`, fields);
+    const fields = await readProblem(response);
+    throw new Problem(response.status, fields.detail, fields);
   }
   return response.text().then(parseJson).catch(() => {
-    throw new Problem(0, `Connection failed: the response from ${location.host} is incomplete.`);
+    throw new Problem(0, `Connection failed: the response from ${location.host} is incomplete. Try again.`);
   });
 }

@@ -27,12 +27,12 @@ export async function changeDialog(options) {
   function submit() {
     if (isSending) return;
     attempt = sendAndReport();
-    postponeSignOut(finished);
   }
 
   async function sendAndReport() {
     const entries = [...new FormData(fields)].map(([name, value]) => [name, value.trim()]);
     const values = Object.fromEntries(entries.filter(([, value]) => value));
+    const { promise: outcomeSeen, resolve: allowSignOut } = Promise.withResolvers();
     isSending = true;
     try {
       if (findHarms && !(await isAccepted(values))) {
@@ -40,15 +40,19 @@ export async function changeDialog(options) {
         return progress.replaceChildren();
       }
       progress.replaceChildren(note("Sending…"));
+      postponeSignOut(outcomeSeen);
       const response = await send(values);
       dialog.close();
       await dismissed;
-      if (session === token.get()) return report(response);
+      if (session === token.get()) return await report(response);
     } catch (problem) {
       isSending = false;
       problem.message = withLabel(problem);
       if (problem.isUnknown) unknown = problem;
       if (session === token.get()) await showFailure(failureCard(`${action} failed`, problem, unknown, ifUnknown));
+    } finally {
+      // A change with an unknown outcome may be the very reason why the token is rejected, so its advice stays too.
+      allowSignOut(unknown && dismissed);
     }
   }
 
@@ -78,6 +82,5 @@ export async function changeDialog(options) {
     cancel.focus();
   }
   const dismissed = whenClosed(dialog);
-  const finished = dismissed.then(() => attempt);
-  return finished;
+  return dismissed.then(() => attempt);
 }

@@ -5,25 +5,31 @@ import { readCluster } from "./cluster.js";
 import { badge, card, h, note, p } from "./dom.js";
 import { count, percent, size } from "./format.js";
 import { isAdmin } from "./permissions.js";
-import { fetchProblems, nextStep } from "./problems.js";
+import { fetchJudgement, fetchProblems, nextStep } from "./problems.js";
 
 const COMMIT_PHASES = ["admitting", "joint", "streaming", "switched", "done"];
 const ABORT_PHASES = ["returning", "aborted"];
 const IDLE_STATES = ["none", "done", "aborted"];
 
-/** Return an administrator's card for the membership change in progress, or false if there is none. */
+/** Return an administrator's card for the membership change that is in progress or staged, or else false. */
 export async function changeInProgress() {
   const progress = await get("/v1/cluster/progress");
-  return !IDLE_STATES.includes(progress.state) && progressCard(progress);
+  return IDLE_STATES.includes(progress.state) ? stagedCard() : progressCard(progress);
+}
+
+async function stagedCard() {
+  const { staged } = await fetchJudgement();
+  const action = "To start it, check `kvstore cluster plan`, and run `kvstore cluster commit`.";
+  return staged?.length > 0 && card("warn", `Staged membership change: ${staged.join(", ")}`, p(nextStep({ action })));
 }
 
 /** Show the current membership change or the result of the last one, and the nodes that are waiting to join. */
 export async function latestChange(caller) {
-  const waiting = (await fetchProblems()).filter(({ kind }) => kind === "waiting-to-join");
+  const waiting = (await fetchProblems()).filter(({ kind }) => ["waiting-to-join", "removed-node"].includes(kind));
   const progress = isAdmin(caller) && (await get("/v1/cluster/progress"));
   const change = progress ? progress.state !== "none" && progressCard(progress) : await summaryCard();
   const admissions = waiting.map((problem) => p(problem.detail, " ", nextStep(problem)));
-  return [change || note("No membership change is in progress."), admissions];
+  return [change || note("No membership change is in progress."), await stagedCard(), admissions];
 }
 
 async function summaryCard() {

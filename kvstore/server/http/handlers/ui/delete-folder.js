@@ -1,8 +1,8 @@
 // The page that deletes all keys of a folder and its subfolders, after a confirmation.
 
 import { get, sleep, timeout } from "./api.js";
-import { showLateFailure } from "./dialog.js";
-import { alertCard, button, code, confirmRow, h, keyName, note, p, pageUrl, row, statusCard } from "./dom.js";
+import { confirmAction, openDialog, showLateFailure, whenClosed } from "./dialog.js";
+import { alertCard, button, code, h, keyName, note, p, pageUrl, row, statusCard } from "./dom.js";
 import { breadcrumbs } from "./folders.js";
 import { count } from "./format.js";
 import { newIdempotencyKey, writeOnce } from "./writes.js";
@@ -71,13 +71,13 @@ export function deleteFolderPage({ prefix = "" }) {
     content.replaceChildren(element);
     element.focus();
   };
-  const back = () => (location.hash = pageUrl("keys", { prefix }));
+  const back = () => content.isConnected && (location.hash = pageUrl("keys", { prefix }));
 
   /** Count or delete each part of the folder while this page is open. Return the number of keys, and it as a text. */
-  const sumOverFolder = async (runPart, describeProgress) => {
+  const sumOverFolder = async (runPart, showProgress) => {
     let [total, after, bound] = [0, "", ""];
     do {
-      show(note(describeProgress(bound + count(total, "key"))));
+      showProgress(bound + count(total, "key"));
       const query = { prefix, after, consistency: "strong", timeout };
       const part = await runPart(query, stallLimit(() => content.isConnected), Boolean(total || after));
       total += part.keys;
@@ -88,19 +88,28 @@ export function deleteFolderPage({ prefix = "" }) {
   };
   const fail = (title, ...reasons) => show(alertCard(title, reasons, row(button("Try again", ask))));
   const ask = async () => {
+    // The count is modal too, or the second half of a double tap would reach whatever this page has at that place.
+    const progress = note();
+    const counting = openDialog("Counting the keys", progress, row(button("Cancel", () => counting.close())));
+    whenClosed(counting).then(() => counting.returnValue || back());
     try {
-      const { total } = await sumOverFolder(countPart, (keys) => `Counting: ${keys} so far…`);
+      const { total } = await sumOverFolder(countPart, (keys) => (progress.textContent = `${keys} so far…`));
+      const history = total && (await describeHistory(prefix));
+      if (!counting.open) return;
+      counting.close("counted");
       if (!total) return show(statusCard("The folder has no keys."));
-      const actions = confirmRow(`Delete ${count(total, "key")}`, deleteAll, back);
       const scope = p("This deletes every key that starts with ", keyName(prefix), ", including any added meanwhile.");
-      show(alertCard(`Delete ${count(total, "key")}?`, scope, await describeHistory(prefix), actions));
+      const action = `Delete ${count(total, "key")}`;
+      if (await confirmAction(`${action}?`, action, scope, history)) deleteAll();
+      else back();
     } catch (problem) {
+      counting.close("failed");
       fail("Cannot count the keys", p(problem.message));
     }
   };
   const deleteAll = async () => {
     try {
-      const progress = (keys) => `Deleting: ${keys} so far. Leaving this page stops the deletion.`;
+      const progress = (keys) => show(note(`Deleting: ${keys} so far. Leaving this page stops the deletion.`));
       show(statusCard(`Deleted ${(await sumOverFolder(deletePart, progress)).text}.`));
     } catch (problem) {
       const title = problem.isUnknown ? "Outcome unknown" : "Cannot delete the whole folder";

@@ -1,6 +1,9 @@
 // Modal dialogs, and the other parts that the pages which change something have in common.
 
-import { alertCard, button, confirmRow, h, heading, p, row } from "./dom.js";
+import { alertCard, button, h, heading, p, row } from "./dom.js";
+
+const DOUBLE_TAP_MS = 400;
+const IGNORE_POINTER = { pointerEvents: ["none", "none"] };
 
 /** Open and return a modal dialog. Closing it removes it from the page, and returns the focus to where it was. */
 export function openDialog(title, ...body) {
@@ -8,6 +11,8 @@ export function openDialog(title, ...body) {
   const dialog = h("dialog", { ariaLabel: titleElement.textContent }, titleElement, body);
   dialog.addEventListener("close", () => {
     dialog.remove();
+    // The second half of a double tap on an answer must not reach the page below.
+    for (const part of document.querySelectorAll("header, main")) part.animate(IGNORE_POINTER, DOUBLE_TAP_MS);
     if (document.activeElement === document.body) document.querySelector("h1")?.focus();
   });
   document.body.append(dialog);
@@ -24,7 +29,7 @@ export function closeDialogs() {
 /** Ask before a destructive action, and resolve to true if the user confirms it. The focus starts on Cancel. */
 export function confirmAction(title, actionLabel, ...body) {
   const question = h("div", {}, body);
-  const actions = confirmRow(actionLabel, () => dialog.close("yes"), () => dialog.close());
+  const actions = row(button("Cancel", () => dialog.close()), button(actionLabel, () => dialog.close("yes"), "danger"));
   actions.firstChild.autofocus = true;
   const dialog = openDialog(title, question, actions);
   Object.assign(dialog, { role: "alertdialog", ariaDescription: question.textContent });

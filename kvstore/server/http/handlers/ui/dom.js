@@ -16,9 +16,6 @@ export const row = (...children) => h("div", { className: "row" }, children);
 export const button = (label, onclick, className = "") => h("button", { type: "button", onclick, className }, label);
 /** Create a button that leads to a deletion or a similar loss. It must come last in its row. */
 export const destructiveButton = (label, onclick) => button(label, onclick, "destructive");
-/** Create the row that ends a question: Cancel, and apart from it the button that does the damage. */
-export const confirmRow = (label, onconfirm, oncancel) =>
-  row(button("Cancel", oncancel), button(label, onconfirm, "danger"));
 export const field = (label, input) => h("label", { className: "field" }, label, input);
 export const checkbox = (label, input) => h("label", {}, Object.assign(input, { type: "checkbox" }), " ", label);
 export const input = (properties) => h("input", { autocapitalize: "off", spellcheck: false, ...properties });
@@ -26,7 +23,7 @@ export const input = (properties) => h("input", { autocapitalize: "off", spellch
 /** The tone of a badge or card is "good", "warn", "bad" or "". It sets a colour, which must only reinforce the text. */
 export const badge = (tone, text) => h("span", { className: `badge ${tone}` }, text);
 export const card = (tone, title, ...body) => h("section", { className: `card ${tone}` }, heading(title), body);
-/** Create a card for an error or a question. Screen readers announce it, and it can take the focus. */
+/** Create a card for an error. Screen readers announce it, and it can take the focus. */
 export const alertCard = (title, ...body) => Object.assign(card("bad", title, body), { role: "alert", tabIndex: -1 });
 export const statusCard = (text) => h("p", { className: "card good", role: "status", tabIndex: -1 }, text);
 

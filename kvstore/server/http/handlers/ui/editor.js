@@ -2,7 +2,7 @@
 
 import { confirmAction, failureCard, showLateFailure } from "./dialog.js";
 import { alertCard, button, field, h, input, keyName, note, p, row } from "./dom.js";
-import { duration, expiry, parseSeconds, size } from "./format.js";
+import { apiDuration, duration, expiry, parseSeconds, size } from "./format.js";
 import { readKey } from "./store.js";
 import { editableForm, formatJson, isJsonDocument, jsonError, textOf, toBase64, valueView } from "./value.js";
 import { ConditionalWriter } from "./writes.js";
@@ -73,6 +73,7 @@ export function editor(key, entry) {
     const harm = ttl.describeHarm(base);
     const isAccepted = !harm || (writer.unknown && harm === last.harm);
     if (!isAccepted && !(await confirmAction("Let the key expire sooner?", "Shorten its life", p(harm)))) return;
+    if (!entry && !writer.unknown && !(await acceptsOddities(target, type.value.trim() ? "" : value.text()))) return;
     last = { target, base, harm };
     drafts.set(page, form);
     feedback.replaceChildren();
@@ -109,6 +110,17 @@ function nameField(prefix) {
   const name = input({ value: shown, required: true });
   const key = () => (name.value.startsWith(shown) ? prefix + name.value.slice(shown.length) : name.value);
   return { element: field("Key", name), key };
+}
+
+/** Ask about a new key that is probably a mistake. `text` is its value if the content type is to be detected. */
+async function acceptsOddities(key, text) {
+  const reason = /^\s*[{[]/.test(text) && jsonError(text);
+  if (key.endsWith("/")) {
+    const effect = p("The key has no name after the last slash. It would be stored under the name of its folder.");
+    if (!(await confirmAction(["Create the key ", keyName(key), "?"], "Create the key", effect))) return false;
+  }
+  const effect = p(`The value starts like JSON, but is not valid: ${reason}. It would be stored as plain text.`);
+  return !reason || confirmAction("Store the value as text?", "Store as text", effect);
 }
 
 function detectType(bytes) {
@@ -161,6 +173,7 @@ function valueField(stored) {
   return {
     element: h("div", {}, field("Value", area), hint, row(indent, field("Load a file", file))),
     isChanged: () => isFromFile || area.value !== editable.text,
+    text: () => area.value,
     bytes: () => editable.toBytes(area.value),
   };
 }
@@ -173,7 +186,7 @@ function expiryField(entry) {
   const timeField = Object.assign(field("Time to live", time), { hidden: true });
   mode.onchange = () => (timeField.hidden = mode.value !== "after");
   const fields = (base) => {
-    if (mode.value === "after") return { ttl: time.value.trim().replace(/^\d+(\.\d+)?$/, "$&s") };
+    if (mode.value === "after") return { ttl: apiDuration(time.value.trim().replace(/^[\d,]+(\.\d+)?$/, "$&s")) };
     if (mode.value === "keep" && !base && "expires_in" in entry) {
       throw new Error("The key no longer exists, so its expiry cannot be kept. Choose a new expiry, and save again.");
     }

@@ -18,6 +18,21 @@ const UNIT_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 /** Convert a duration in the API's format, such as "1500ms" or "600s", to seconds. Any other text gives NaN. */
 export const parseSeconds = (text) => (parseInt(text, 10) * UNIT_MS[text.replace(/^\d+/, "")]) / 1000;
 
+/** Remove the commas between thousands, which `number` writes. */
+export const withoutGrouping = (text) => text.replace(/\b\d{1,3}(,\d{3})+(?![\d,])/g, (all) => all.replaceAll(",", ""));
+
+const DURATION_PART = /(\d+(?:\.\d+)?)\s*(ms|min|s|m|h|d)\s*/gy;
+
+/** Convert a typed duration, such as "1 h 30 min" or "1.5h", to the API's format. Any other text stays as it is. */
+export function apiDuration(text) {
+  const plain = withoutGrouping(text?.trim() ?? "");
+  const parts = [...plain.matchAll(DURATION_PART)];
+  if (!plain || parts.map(([part]) => part).join("") !== plain) return text;
+  const ms = Math.round(parts.reduce((sum, [, amount, unit]) => sum + amount * (UNIT_MS[unit] ?? UNIT_MS.m), 0));
+  const [unit, unitMs] = Object.entries(UNIT_MS).findLast(([, each]) => ms % each === 0) ?? [];
+  return Number.isSafeInteger(ms) ? `${ms / unitMs}${unit}` : text;
+}
+
 export function duration(seconds) {
   const minutes = Math.floor(seconds / 60);
   const both = (large, largeUnit, small, smallUnit) => `${large} ${largeUnit}${small ? ` ${small} ${smallUnit}` : ""}`;

@@ -1,10 +1,10 @@
 // The page that shows a key's history and restores a version. It does not refresh, so the user acts on what is shown.
 
 import { get, timeout } from "./api.js";
-import { failureCard, showLateFailure } from "./dialog.js";
+import { confirmAction, exclusive, failureCard, showLateFailure } from "./dialog.js";
 import { diffView } from "./diff.js";
 import { alertCard, badge, button, card, code, h, keyName, link, literal, note, p, propertyList } from "./dom.js";
-import { confirmRow, row, statusCard } from "./dom.js";
+import { row, statusCard } from "./dom.js";
 import { breadcrumbs, folderOf } from "./folders.js";
 import { size, timestamp } from "./format.js";
 import { may } from "./permissions.js";
@@ -28,7 +28,7 @@ export function historyPage({ key = "", before }, caller) {
     const advice = "The version may have been restored. It is safe to try again, which cannot replace a later version.";
     return failureCard("Cannot restore the version", problem, writer.unknown, advice);
   };
-  const askToRestore = async (entry, current) => {
+  const askToRestore = exclusive(async (entry, current) => {
     let rollback;
     try {
       rollback = await readRollback(key, entry);
@@ -41,9 +41,9 @@ export function historyPage({ key = "", before }, caller) {
       ? p("This deletes the key.")
       : p("This writes a new version with the content type ", literal(rollback.content_type), " ", expiry, ".");
     const changes = [note("Changes to the current value:"), diffView(current?.bytes, entry.bytes)];
-    const actions = confirmRow(label, () => restore(entry, current), () => load(before));
-    show(alertCard(`Restore the version of ${timestamp(entry.time)}?`, effect, changes, actions));
-  };
+    const title = `Restore the version of ${timestamp(entry.time)}?`;
+    if (content.isConnected && (await confirmAction(title, label, effect, changes))) restore(entry, current);
+  });
   /** A retry passes the `operation` of its first attempt, because the node recognises only the same request. */
   const restore = async (entry, current, operation = undefined) => {
     for (const control of content.querySelectorAll("button")) control.disabled = true;
@@ -83,7 +83,7 @@ export function historyPage({ key = "", before }, caller) {
         row(newest, older && link("history", older, "Older versions")),
       );
     } catch (problem) {
-      if (problem.status === 404) return show(message, card("", "No history", p(problem.message)));
+      if (problem.fields?.code === "not-found") return show(message, noHistoryCard(key, caller));
       const again = button("Reload", () => load(olderThan));
       show(message, card("bad", "Cannot read the history", p(problem.message), again));
     }
@@ -93,9 +93,16 @@ export function historyPage({ key = "", before }, caller) {
   return [breadcrumbs(folderOf(key)), h("h2", { className: "key" }, link("key", { key }, keyName(key))), content];
 }
 
+function noHistoryCard(key, caller) {
+  const next = may(caller, "admin", key)
+    ? ["To turn it on, set the versions to keep in a ", link("policies", {}, "policy"), "."]
+    : "An administrator can turn it on with a policy for its prefix.";
+  return card("", "No history", p("No history is kept for this key. ", next));
+}
+
 /** Read a page of entries, and the entry that the last of them replaced. */
 async function readEntries(key, before) {
-  if (/^\.\.?$/.test(key)) throw new Error("A browser cannot put this key in a URL. Use kvstore history instead.");
+  if (/^\.\.?$/.test(key)) throw new Error("A browser cannot put this key in a URL. Only its value can be shown here.");
   const entries = [];
   do {
     const query = { limit: PAGE_SIZE + 1 - entries.length, timeout, ...(before && { before }) };

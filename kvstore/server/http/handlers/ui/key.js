@@ -1,8 +1,8 @@
 // The pages that show, edit, delete and create one key. They do not refresh, so the user acts on what is shown.
 
-import { failureCard, showLateFailure } from "./dialog.js";
+import { confirmAction, failureCard, showLateFailure } from "./dialog.js";
 import { alertCard, button, card, code, h, keyName, link, literal, note, p, pageUrl, propertyList } from "./dom.js";
-import { confirmRow, destructiveButton, row, statusCard } from "./dom.js";
+import { destructiveButton, row, statusCard } from "./dom.js";
 import { drafts, editor } from "./editor.js";
 import { breadcrumbs, folderOf, weakReadCard } from "./folders.js";
 import { expiry, size } from "./format.js";
@@ -37,11 +37,9 @@ export function keyPage({ key = "" }, caller) {
     show(editor(key, entry));
     content.querySelector("textarea").focus();
   };
-  const askToDelete = (entry) => {
-    const actions = confirmRow("Delete the key", () => remove(entry), reload);
+  const askToDelete = async (entry) => {
     const risk = p("It can be restored only if its prefix keeps history.");
-    show(alertCard("Delete this key?", risk, actions), details(entry));
-    content.querySelector("[role=alert]").focus();
+    if (await confirmAction("Delete this key?", "Delete the key", p(keyName(key)), risk)) remove(entry);
   };
   const fail = async (failure) => {
     if (content.isConnected) await load(failure);

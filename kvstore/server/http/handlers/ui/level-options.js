@@ -1,6 +1,7 @@
 // The choices of the consistency page besides the level: R, W, a bound on staleness, a minimum version and a session.
 
 import { checkbox, field, form, h, input, note } from "./dom.js";
+import { apiDuration } from "./format.js";
 import { Session } from "./level-requests.js";
 
 const NAMED_COUNTS = ["one", "local", "quorum", "all"];
@@ -29,7 +30,7 @@ export function levelOptions() {
   function queryFor(method, level) {
     const given = (name, control) => (control.value.trim() ? { [name]: control.value.trim() } : {});
     const minimum = given("at-least", atLeast);
-    if (level === "bounded") return { "max-staleness": bound.value.trim(), ...minimum };
+    if (level === "bounded") return { "max-staleness": apiDuration(bound.value.trim()), ...minimum };
     const replicas = method === "GET" ? given("r", r) : given("w", w);
     return { ...(level !== "default" && { consistency: level }), ...replicas, ...minimum };
   }

@@ -29,7 +29,7 @@ export async function attempt(method, key, query, value, session) {
   let startedAt, receipt, result;
   const sendOnce = (more, headers) => {
     startedAt = performance.now();
-    return send(method, path, { ...query, ...more, timeout }, method === "PUT" ? value : undefined, undefined, headers);
+    return send(method, path, { ...query, ...more, timeout }, { body: method === "PUT" ? value : undefined, headers });
   };
   // A browser may resend a write by itself. A UUID keeps a strong one from being applied twice, and adds no latency.
   const sendWith = async (headers) => {

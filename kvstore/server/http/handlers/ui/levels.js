@@ -2,7 +2,7 @@
 
 import { readCluster } from "./cluster.js";
 import { confirmAction } from "./dialog.js";
-import { badge, card, cards, code, field, form, h, heading, input, keyName, note, p, table } from "./dom.js";
+import { badge, card, cards, code, field, form, h, heading, input, keyName, literal, note, p, table } from "./dom.js";
 import { millis } from "./format.js";
 import { levelOptions } from "./level-options.js";
 import { attempt } from "./level-requests.js";
@@ -32,7 +32,9 @@ export function levelsPage(_, caller) {
   const value = input({ value: "hello" });
   const options = levelOptions();
   const results = h("div", {}, note("No requests sent yet."));
-  const latest = h("p", { role: "status", className: "latest" });
+  // On a phone the table is far below the buttons, so this part stays at the bottom of the window.
+  const [status, latestDetail] = [h("p", { role: "status" }), h("div", {})];
+  const latest = h("div", { className: "latest", hidden: true }, status, latestDetail);
   const replicas = h("div", {});
   const history = [];
   const levelCards = h("div", {});
@@ -50,11 +52,13 @@ export function levelsPage(_, caller) {
       acceptedKey = name;
     }
     const request = `${level} ${action.toLowerCase()}`;
-    latest.textContent = `${request}: sent…`;
+    [latest.hidden, status.textContent, latestDetail.textContent] = [false, `${request}: sent…`, ""];
     const query = options.queryFor(ACTIONS[action], level);
     const session = options.session();
     const { tone, outcome, detail, receipt, latencyMs } = await attempt(ACTIONS[action], name, query, text, session);
-    latest.textContent = `${request}: ${outcome}`;
+    status.textContent = `${request}: ${outcome}`;
+    const texts = [millis(latencyMs), ...[detail ?? []].flat().map((each) => each.textContent)];
+    latestDetail.replaceChildren(literal(texts.join(" · ")));
     const named = Object.entries(query).filter(([each]) => each !== "consistency").map((pair) => pair.join("="));
     const described = [request, [...named, ...(session ? ["in a session"] : [])].map((each) => note(each))];
     history.unshift([described, keyName(name), badge(tone, outcome), millis(latencyMs), receiptView(receipt), detail]);

@@ -3,7 +3,7 @@
 // The console has no build step, and uses only the public HTTP API. The pictures in docs/images are full-page
 // screenshots of a local cluster with sample data, in Chromium with a viewport 1,000 pixels wide.
 
-import { cancelReads, get, token } from "./api.js";
+import { cancelReads, get, sleep, token } from "./api.js";
 import { lostQuorumCard } from "./availability.js";
 import { forgetNode, readStatus } from "./cluster.js";
 import { deleteFolderPage } from "./delete-folder.js";
@@ -60,13 +60,13 @@ let caller = null;
 let hasUser = token.get() !== null;
 /** The key in the session storage that tells the next document to report a rejected token. */
 const REJECTED = "kvstore-rejected";
+const TOKEN_CHECK_MS = 3_000;
 
 /** Replace the page's content. Focus moves to the title, or stays on the same form control after a search. */
 function show(title, ...content) {
   const controls = () => [...main.querySelectorAll("form :is(input, button)")];
   const before = main.querySelector("h1")?.textContent;
   const focusIndex = before === title ? controls().indexOf(document.activeElement) : -1;
-  closeDialogs();
   document.title = `${title} · kvstore console`;
   signOut.hidden = !token.get();
   pause.hidden = !caller;
@@ -81,6 +81,7 @@ function showPage() {
   for (const each of tabs) each.ariaCurrent = each.hash === `#${tab}` ? "page" : null;
   cancelReads();
   forgetNode();
+  closeDialogs();
   const parameters = Object.fromEntries(new URLSearchParams(query));
   show(title, isOffered?.(caller, parameters) === false ? notOffered() : draw(parameters, caller));
 }
@@ -109,6 +110,24 @@ function onUnauthenticated() {
   token.forget();
   if (hasUser) discardDocument();
   else askForToken();
+}
+
+/** Empty the page at once, although a dialog with a new secret may stay until the user closes it. */
+function onRejected() {
+  if (!caller) return;
+  caller = null;
+  drafts.clear();
+  show("Signed out", p("The token is invalid, revoked or expired."));
+}
+
+/** Let the node reject a revoked token, also on a page that sends no other request. */
+const checkToken = () => caller && token.get() !== null && get("/v1/whoami").catch(() => {});
+
+async function watchToken() {
+  for (;;) {
+    await sleep(TOKEN_CHECK_MS);
+    await checkToken();
+  }
 }
 
 function askForToken() {
@@ -152,7 +171,10 @@ signOut.onclick = () => {
   token.forget();
   discardDocument();
 };
+addEventListener("rejected", onRejected);
 addEventListener("unauthenticated", onUnauthenticated);
+addEventListener("focus", checkToken);
+document.addEventListener("visibilitychange", checkToken);
 // The browser can keep a document that the user has left, and show it to the next user after Back.
 let tokenWhenLeft = null;
 addEventListener("pagehide", () => (tokenWhenLeft = token.get()));
@@ -161,3 +183,4 @@ addEventListener("pageshow", ({ persisted }) => {
 });
 addEventListener("hashchange", () => caller && showPage());
 start();
+watchToken();

@@ -130,7 +130,7 @@ export function editPolicy(page, settings, policy) {
       const harms = conflict ? [] : await findHarms(page.caller, prefix, changes, listing);
       if (!dialog.open) return;
       if (conflict) return show(conflict);
-      const title = ["Refuse writes to ", prefixName(prefix), "?"];
+      const title = ["Refuse requests for ", prefixName(prefix), "?"];
       if (harms.length && !(await ask(title, "Save anyway", harms))) return progress.remove();
       const change = { method: "PATCH", prefix, body: changes, query: isLiteral.checked ? { literal: true } : {} };
       const saved = await sendChange({ ...change, isWanted: () => dialog.open, ask });

@@ -1,4 +1,4 @@
-// Finds out whether a change of a policy makes writes fail at once. The node itself reports a loss of history.
+// Finds out whether a change of a policy makes requests fail at once. The node itself reports a loss of history.
 
 import { get, post, Problem, timeout } from "./api.js";
 import { keyName, p } from "./dom.js";
@@ -20,11 +20,15 @@ export async function findHarms(caller, prefix, changes, { policies, settings })
   const before = policies.find((policy) => policy.prefix === prefix) ?? { prefix };
   const change = { caller, prefix, before, changes, settings };
   const reported = await readHarms(change);
-  const effects = reported
-    ? [sizeHarm(change, reported), reported.turns_history_on && historyHarm()]
-    : [p("The node did not say whether this change makes writes fail.")];
-  const harms = await Promise.all([quotaHarms(change), writesNeedHarm(change), ...effects]);
-  return harms.flat().filter(Boolean);
+  if (!reported) return [p("The node did not say whether this change makes requests fail.")];
+  const weakWrites = reported.turns_history_on || reported.raised_writes_need ? await describeWeakWrites() : null;
+  return [
+    reported.blocked?.map((text) => p(text)),
+    quotaHarms(change, reported.usage),
+    await sizeHarm(change, reported),
+    weakWrites && reported.raised_writes_need && writesNeedHarm(reported.raised_writes_need, weakWrites),
+    weakWrites && reported.turns_history_on && historyHarm(weakWrites),
+  ].flat().filter(Boolean);
 }
 
 /** Ask the node, which knows how policies nest. Return null if it or a proxy does not know the route. */
@@ -36,14 +40,14 @@ function readHarms({ prefix, changes }) {
 }
 
 /** Pass the pages of a listing to `isEnough` until that returns true. Return why it is incomplete, or null. */
-async function search({ caller, prefix }, path, query, cursorName, isEnough) {
+async function search({ caller, prefix }, isEnough) {
   if (!mayAll(caller, "read", prefix)) return "your token may not read these keys";
   const deadline = performance.now() + SEARCH_MS;
   try {
-    for (let cursor = ""; performance.now() < deadline; ) {
-      const page = await get(path, { prefix, timeout, ...query, [cursorName]: cursor });
+    for (let after = ""; performance.now() < deadline; ) {
+      const page = await get("/v1/kv", { prefix, timeout, limit: PAGE_SIZE, consistency: "strong", r: "quorum", after });
       if (isEnough(page) || page.next === undefined) return null;
-      cursor = page.next;
+      after = page.next;
     }
     return "there are too many keys to examine";
   } catch {
@@ -51,31 +55,19 @@ async function search({ caller, prefix }, path, query, cursorName, isEnough) {
   }
 }
 
-async function quotaHarms(change) {
-  const { before, changes, settings } = change;
+function quotaHarms({ before, changes, settings }, usage) {
   const isLowered = ({ name }) => name in AMOUNTS && changes[name] && changes[name] < (before[name] ?? Infinity);
-  const lowered = settings.filter(isLowered);
-  const used = { keys_max: before.keys_used ?? 0, bytes_max: before.bytes_used ?? 0 };
-  const isFull = ({ name }) => used[name] >= changes[name];
-  let isPartial = false;
-  const add = ({ kinds: { keys, history }, next }) => {
-    used.keys_max += keys?.count ?? 0;
-    used.bytes_max += (keys?.bytes ?? 0) + (history?.bytes ?? 0);
-    isPartial = next !== undefined;
-    return lowered.every(isFull);
-  };
-  // The nodes count the usage only of a prefix that already has a quota.
-  const isCounted = before.keys_used != null;
-  const gap = lowered.length > 0 && !isCounted && (await search(change, "/v1/usage", {}, "cursor", add));
-  return lowered.map((setting) => {
+  const used = { keys_max: usage?.keys ?? 0, bytes_max: usage?.bytes ?? 0 };
+  return settings.filter(isLowered).map((setting) => {
     const { name, label } = setting;
     const limit = `${label} will be ${settingText(setting, changes[name])}`;
     const effect = `${REFUSED[name]} fail at once`;
-    if (!isFull(setting)) {
-      return gap && p(`${limit}. The usage is unknown, because ${gap}. ${effect} if it has reached that limit.`);
+    if (used[name] < changes[name]) {
+      const unknown = "The node could not count the whole prefix in time.";
+      return !usage?.is_complete && p(`${limit}. ${unknown} ${effect} if its usage has reached that limit.`);
     }
-    const usage = `${isPartial ? "at least " : ""}${AMOUNTS[name](used[name])}`;
-    return p(`${limit}, but the prefix already holds ${usage}. ${effect}, until the usage is below the limit.`);
+    const amount = `${usage.is_complete ? "" : "at least "}${AMOUNTS[name](used[name])}`;
+    return p(`${limit}, but the prefix already holds ${amount}. ${effect}, until the usage is below the limit.`);
   });
 }
 
@@ -91,31 +83,27 @@ async function sizeHarm(change, { lowered_size_limit: lowered, may_inherit_size_
     size > lowered.new && size <= (lowered.old ?? Infinity) &&
     !lowered.except_prefixes.some((own) => key.startsWith(own));
   const find = ({ keys }) => (found = keys.find(isRefused));
-  const gap = await search(change, "/v1/kv", { limit: PAGE_SIZE, consistency: "strong", r: "quorum" }, "after", find);
+  const gap = await search(change, find);
   const limit = `${setting.label} will be ${settingText(setting, lowered.new)}`;
   if (found) return p(`${limit}, but `, keyName(found.key), ` already has ${size(found.size)}. ${effect}`);
   return gap && p(`${limit}. The present sizes are unknown, because ${gap}. ${effect}`);
 }
 
-/** The statistics do not say which keys were written, so any recent weak write is a reason to ask. */
-async function hasWeakWrites() {
+/** Return null if there are none. The statistics do not say which keys were written, so any is a reason to ask. */
+async function describeWeakWrites() {
   const { members } = await get("/v1/stats").catch(() => ({ members: [] }));
-  const isWeakWrite = ({ level, operation }) =>
-    ["weak", "eventual"].includes(level) && !["get", "head"].includes(operation);
-  return members.some(({ figures }) => figures?.requests.some(isWeakWrite));
+  const writes = members.reduce((sum, { figures }) => sum + (figures?.weak_writes ?? 0), 0);
+  const amount = count(writes, "weak or eventual write");
+  return writes ? `The cluster has received ${amount} in the last ten seconds, possibly for other keys.` : null;
 }
 
-async function writesNeedHarm({ before, changes: { writes_need: needed } }) {
-  if (!needed || needed === before.writes_need || !(await hasWeakWrites())) return null;
+function writesNeedHarm(needed, weakWrites) {
+  if (needed === "hidden") {
+    return p(`These keys then need what any enclosing policy needs, which your token cannot see. ${weakWrites}`);
+  }
   const refused = needed === "strong" ? "the weak or eventual level" : `a w below "${needed}"`;
-  return p(`Writes to these keys that name ${refused} fail at once. The cluster is receiving weak or eventual ` +
-    "writes, possibly for other keys.");
+  return p(`Writes to these keys that name ${refused} fail at once. ${weakWrites}`);
 }
 
-async function historyHarm() {
-  return (
-    (await hasWeakWrites()) &&
-    p("This turns history on, so weak and eventual writes to these keys fail at once. The cluster is receiving such " +
-      "writes, possibly for other keys.")
-  );
-}
+const historyHarm = (weakWrites) =>
+  p(`This turns history on, so weak and eventual writes to these keys fail at once. ${weakWrites}`);

@@ -1,11 +1,13 @@
-// Converts the settings of a policy between JSON and text, without rounding. The node says which settings exist.
+// Converts the settings of a policy between JSON and text. The node says which settings exist.
+
+import { apiDuration, withoutGrouping } from "./format.js";
 
 /** For each kind of setting, the suffixes that the user may type. The first one that divides a value shows it. */
 const SUFFIXES = {
   bytes: { TiB: 2 ** 40, GiB: 2 ** 30, MiB: 2 ** 20, KiB: 2 ** 10, B: 1, "": 1, TB: 1e12, GB: 1e9, MB: 1e6, kB: 1e3 },
   ms: { d: 86_400_000, h: 3_600_000, m: 60_000, s: 1_000, ms: 1 },
 };
-const KINDS = { bytes: "a size in whole bytes", ms: "a number with a unit (ms, s, m, h or d)" };
+const KINDS = { bytes: "a size", ms: "a number with a unit (ms, s, m, h or d)" };
 
 export const isConsistencySetting = (setting) => setting.choices?.length > 0;
 
@@ -24,13 +26,15 @@ export function parseSetting(setting, text) {
   if (setting.choices?.includes(text.trim())) return text.trim();
   // A duration is case-sensitive, because "6M" may be meant as months.
   const normalize = (suffix) => (setting.unit === "ms" ? suffix : suffix?.toLowerCase());
-  const [, whole, fraction = "", typed] = text.trim().match(/^(\d+)(?:\.(\d+))?\s*([a-z]*)$/i) ?? [];
+  const plain = (setting.unit === "ms" ? apiDuration(text) : withoutGrouping(text)).trim();
+  const [, whole, fraction = "", typed] = plain.match(/^(\d+)(?:\.(\d+))?\s*([a-z]*)$/i) ?? [];
   const [, factor] = suffixesOf(setting).find(([suffix]) => normalize(suffix) === normalize(typed)) ?? [];
   if (!factor || (factor === 1 && fraction)) return undefined;
   const scaled = BigInt(whole + fraction) * BigInt(factor);
   const divisor = 10n ** BigInt(fraction.length);
-  const value = Number(scaled / divisor);
-  if (scaled % divisor || value < setting.minimum || value > setting.maximum) return undefined;
+  // The usage is shown with a fraction, such as 1.2 MiB, which is no whole number of bytes.
+  const value = Number((scaled + divisor - 1n) / divisor);
+  if (value < setting.minimum || value > setting.maximum) return undefined;
   return setting.unit === "ms" ? settingText(setting, value) : value;
 }
 

@@ -1,14 +1,18 @@
 // The API reference page. It fetches the reference from the node's home page with the user's token.
 
-import { baseUrl, requestHeaders } from "./api.js";
-import { card, h, note, p } from "./dom.js";
+import { baseUrl, describeProxyError, isFromNode, requestHeaders } from "./api.js";
+import { button, card, h, note, p } from "./dom.js";
 
 export function referencePage() {
   const content = h("div", {}, note("Loading…"));
   // Unlike DOMParser, XMLHttpRequest may parse HTML under the console's Content-Security-Policy.
   const request = Object.assign(new XMLHttpRequest(), { responseType: "document" });
   request.onloadend = () => {
-    const failure = card("bad", "Cannot load the reference", p(`HTTP status ${request.status}. Reload the page.`));
+    const cause = isFromNode(request.getResponseHeader("Content-Type"))
+      ? "The node cannot serve it now. The overview shows why."
+      : describeProxyError(request.status);
+    const again = button("Try again", () => content.replaceWith(referencePage()));
+    const failure = card("bad", "Cannot load the reference", p(cause), again);
     const reference = request.response?.querySelector(".reference");
     content.replaceChildren(reference ? withBaseUrl(reference) : failure);
   };

@@ -30,11 +30,11 @@ export const replicasPage = ({ key = "" }) => [
 
 export async function compareReplicas(key) {
   const compared = await get("/v1/replicas/values", { key, timeout });
-  const advice = ["Anti-entropy will repair it. To repair it now, run ", code("kvstore repair"), "."];
+  const advice = "The replicas do that in the background, or when the key is read at the strong level.";
   return [
     p(`In partition ${compared.partition}. Replicas: `, agreement(compared)),
     cards(compared.replicas.map(replicaCard)),
-    compared.agreement === "different" && note("Comparing replicas does not repair it. ", advice),
+    compared.agreement === "different" && note("Comparing does not repair the key. ", advice),
   ];
 }
 

@@ -16,7 +16,7 @@ export async function readStrongOrWeak(read) {
   const strong = readAt("strong");
   try {
     const early = await Promise.race([strong, sleep(STRONG_READ_MS)]).catch((problem) => {
-      if (problem.status < 503) throw problem;
+      if (problem.status < 502) throw problem;
     });
     return early ?? (await Promise.any([strong, readAt("weak")]).catch(() => strong));
   } finally {

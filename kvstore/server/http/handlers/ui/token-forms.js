@@ -2,7 +2,7 @@
 
 import { changeDialog } from "./change-dialog.js";
 import { card, checkbox, field, h, input, literal, note, p } from "./dom.js";
-import { wholeSeconds } from "./format.js";
+import { apiDuration, wholeSeconds, withoutGrouping } from "./format.js";
 import { isAdmin, permittedPrefixes } from "./permissions.js";
 import { addToken, changeToken, expiryMs } from "./token-api.js";
 import { findHarms } from "./token-harms.js";
@@ -24,7 +24,10 @@ function lifetimeField(caller, ifEmpty, required = false) {
 }
 
 const renewalField = (caller, required) => lifetimeField(caller, "Leave it empty to keep the expiry time.", required);
-const renewalBody = ({ expires, grace }) => ({ expires, grace: grace === "0" ? "0s" : grace });
+const renewalBody = ({ expires, grace }) => ({
+  expires: apiDuration(expires),
+  grace: grace === "0" ? "0s" : apiDuration(grace),
+});
 const ownTokenWarning = (text) => card("warn", "You are signed in with this token", p(text));
 
 function describeExpiry({ name, expires_at, expired }) {
@@ -75,9 +78,9 @@ export function createToken(caller) {
         name,
         allow: allow?.split(/\s*\n\s*/),
         literal: isLiteral && true,
-        expires: expires === "never" ? undefined : expires,
-        offline,
-        rate: rate?.replace(/^\d+$/, "$&/s"),
+        expires: expires === "never" ? undefined : apiDuration(expires),
+        offline: apiDuration(offline),
+        rate: rate && withoutGrouping(rate).replace(/^\d+$/, "$&/s"),
       }),
     async report(created) {
       await showSecret(created);

@@ -8,7 +8,14 @@ from tests.support.tokens import ROOT_TOKEN
 
 __all__ = ["node"]
 
-HARMLESS = {"turns_history_on": False, "lowered_size_limit": None, "may_inherit_size_limit": False}
+HARMLESS = {
+    "turns_history_on": False,
+    "lowered_size_limit": None,
+    "may_inherit_size_limit": False,
+    "raised_writes_need": None,
+    "blocked": [],
+    "usage": None,
+}
 
 
 async def harms(node: HttpNode, prefix: str, token: str = ROOT_TOKEN, **settings: Any) -> Any:
@@ -42,3 +49,21 @@ async def test_size_limit_of_a_policy_that_the_caller_cannot_list_is_not_reveale
     await set_policy(node, "a/b/", value_bytes_max=500)
     token = (await call(node, ROOT_TOKEN, "POST", "/v1/tokens", name="team", allow=["admin:a/b/"])).json["token"]
     assert await harms(node, "a/b/", token, value_bytes_max=None) == HARMLESS | {"may_inherit_size_limit": True}
+
+
+async def test_writes_need_of_a_shorter_prefix_applies_once_the_own_is_removed(node: HttpNode) -> None:
+    await set_policy(node, "a/", writes_need="strong")
+    await set_policy(node, "a/b/", writes_need="quorum")
+    token = (await call(node, ROOT_TOKEN, "POST", "/v1/tokens", name="team", allow=["admin:a/b/"])).json["token"]
+    assert await harms(node, "a/b/", writes_need=None) == HARMLESS | {"raised_writes_need": "strong"}
+    assert await harms(node, "a/b/", token, writes_need=None) == HARMLESS | {"raised_writes_need": "hidden"}
+    assert await harms(node, "a/", writes_need=None) == HARMLESS
+
+
+async def test_usage_covers_every_page_of_keys_and_histories(node: HttpNode) -> None:
+    await set_policy(node, "a/", keep_versions=2)
+    for start in range(0, 1_200, 100):
+        puts = [{"op": "put", "key": f"a/{number:04}", "value": "1234"} for number in range(start, start + 100)]
+        assert (await call(node, ROOT_TOKEN, "POST", "/v1/batch?timeout=60s", operations=puts)).status == 200
+    found = await harms(node, "a/&timeout=60s", keys_max=1)
+    assert found["usage"] == {"keys": 1_200, "bytes": 24_000, "is_complete": True}
