@@ -76,4 +76,3 @@ from kvstore.values.operations import *  # noqa: F403 - its __all__ lists the pu
 
 __version__: str
 from kvstore.errors import NotAnObject as NotAnObject
-from kvstore.values.operations import Patch as Patch

@@ -101,7 +101,7 @@ def apply_patches(record: Record, patches: Sequence[tuple[int, bytes]], version:
 def beneath_patches(write: Record, base: Record) -> Record | None:
     """Return `base` with a late put or delete applied beneath its newer patches, or None if it has no such patches.
 
-    The result has the ballot and the version of `base`.
+    The result has the ballot and the version of `base`. A put that would make the document too large changes nothing.
     """
     if not base.marks or write.version <= base.value_version or (root := _root_of(base)).entered <= write.version:
         return None
@@ -109,6 +109,8 @@ def beneath_patches(write: Record, base: Record) -> Record | None:
     earlier = None if is_gone else _document(write.value)
     content_type = JSON_TYPE if earlier is None else write.content_type
     value = _encode_json(_replace(earlier, _document(base.value), root, write.version))
+    if len(value) > DOCUMENT_BYTES_MAX:
+        return replace(base, weak=False, ancestry=Ancestry(write.version, write.version, 0, base.marks))
     expires_at_ms = base.expires_at_ms if is_gone else write.expires_at_ms
     ancestry = Ancestry(write.version, write.version, 0, _encode_marks(root))
     return Record(base.ballot, base.version, False, value, content_type, expires_at_ms, base.fences, ancestry)

@@ -30,6 +30,7 @@ READ_TIMEOUT_S = 1.0
 DELIVERY_SHARE = 0.7
 """The fraction of its timeout that a request waits for deliveries. It needs the rest for itself."""
 UNDELIVERED = "the request must follow a weak increment, append or patch that this node has not delivered yet"
+AWAITS_UPGRADE = "a patch waits until all members run this release"
 
 
 def progress_key(node_id: int, partition: int, partitions: int) -> bytes:
@@ -70,7 +71,8 @@ class DeliveryProgress:
             while (outbox := store.by_key.get(key)) and outbox.waits_up_to(up_to):
                 left_s = began_s + timeout_s * DELIVERY_SHARE - self._now_s()
                 if left_s <= 0 or not has_majority(services, services.trees.partition_of(key)):
-                    return ReplicasUnavailable(services.topology().majority, 0, (), UNDELIVERED)
+                    reason = UNDELIVERED if services.gate.is_open else f"{UNDELIVERED}; {AWAITS_UPGRADE}"
+                    return ReplicasUnavailable(services.topology().majority, 0, (), reason)
                 await asyncio.sleep(min(POLL_S, max(left_s, 0.001)))
         return timeout_s - (self._now_s() - began_s)
 

@@ -197,7 +197,7 @@ def state_of(row: SqlRow) -> ReplicaState | CorruptState:
 
 def marks_of(row: SqlRow) -> bytes:
     """Return the marks of JSON patches in an intact row that was selected with its value."""
-    if row[_EXTRA_FIELDS] is None:
+    if len(row) <= _EXTRA_FIELDS or row[_EXTRA_FIELDS] is None:  # Schema 5 may lack the column.
         return b""
     ancestry = _unpack_extra_fields(strip_checksum(row[0], row[_EXTRA_FIELDS]) or b"").ancestry
     return ancestry.marks if ancestry else b""

@@ -3,11 +3,11 @@
 import re
 
 from tests.limits import test_files, test_policies
-from tests.limits.rows import administration, batches, gateway, keys, locks, shapes, watches
+from tests.limits.rows import administration, batches, gateway, keys, locks, patches, shapes, watches
 from tests.limits.table import cases
 from tests.support.repository import ROOT
 
-LIMITS = [row for module in (keys, batches, watches, locks, administration, gateway) for row in module.ROWS]
+LIMITS = [row for module in (keys, patches, batches, watches, locks, administration, gateway) for row in module.ROWS]
 
 
 def test_each_documented_limit_has_a_row():

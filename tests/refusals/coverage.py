@@ -18,6 +18,7 @@ REASONS = {
     "version-mismatch exists value-mismatch no-value not-a-number out-of-range fenced lock-held lock-lost not-held": (
         "These answer a condition that the caller has set. The specification checks them."
     ),
+    "not-an-object": "It concerns the value of a key, and never ends by itself. The specification checks it.",
     "unsupported not-yet-supported": "They need etcd or an older release, which cannot run in virtual time.",
     "version-lost": "Only a read with a session or `at_least` gets it, and it never ends.",
     "token-exists change-refused snapshot-gone": "They concern tokens, members and backups, which no row creates.",

@@ -14,8 +14,9 @@ from tests.simulation import outbox_sessions
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
 from tests.simulation.outbox_clients import change_at
+from tests.specification.model.merge_patch import merge_patch
 from tests.support import commands
-from tests.support.merge_patches import draw_object, merge_patch
+from tests.support.merge_patches import draw_object
 from tests.support.write_requests import WriteRequest
 
 OPTIONS = replace(outbox_sessions.OPTIONS, partitions=4, delay_s=0.01, purge_after_s=1.0, aggressive_gc=True)

@@ -290,11 +290,7 @@ class MemoryEngine:
     async def estimate_size(self, start: int, end: int, *, may_wait: bool = False) -> tuple[int, int]:
         self._check_usable()
         records = {key: state.record for key, state in self.directory.states.items() if start <= hash_of(key) < end}
-        sizes = [
-            len(key) + len(record.value)
-            for key, record in records.items()
-            if record is not None and record.value is not None
-        ]
+        sizes = [len(key) + len((record and record.value) or b"") for key, record in records.items()]
         return len(sizes), sum(sizes)
 
     async def expiring(

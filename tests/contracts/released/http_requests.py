@@ -72,7 +72,7 @@ def _keys(send: Recorder) -> None:
 def _bad_requests(send: Recorder) -> None:
     for path in ("/v1/kv/t/a?consistency=some", "/v1/kv/t/a?r=1", "/v1/kv/t/a?r=4", "/v1/kv/%00", "/nowhere"):
         send(f"GET {path}")
-    send("PATCH /v1/kv/t/a")
+    send("POST /v1/kv/t/a")
     send("PUT /v1/kv/t/a?consistency=weak", b"", {"If-Match": "*"})
     send("PUT /v1/kv/t/a", None, {"Content-Length": str((1 << 20) + 1)}, case="too large")
     send("PUT /v1/kv/t/a", b"", {"Expect": "more"}, case="unknown expectation")

@@ -303,7 +303,7 @@ async def test_engine_that_is_not_open_rejects_listings(directories: EngineDirec
 
 
 @pytest.mark.parametrize(("count", "error"), [(0, 0.0), (300, 0.0), (6_000, 0.1)])
-async def test_estimate_size_counts_the_values_and_bytes_in_a_hash_range(
+async def test_estimate_size_counts_values_and_tombstones_in_a_hash_range(
     directories: EngineDirectories, count: int, error: float
 ) -> None:
     engine = await directories.open_engine()
@@ -311,10 +311,8 @@ async def test_estimate_size_counts_the_values_and_bytes_in_a_hash_range(
     await engine.write(
         StorageBatch(states={key: ReplicaState(5, Record(5, 5, False, content)) for key, content in values.items()})
     )
-    in_range = sum(content is not None and hash_of(key) >= HASH_SPACE // 2 for key, content in values.items())
-    assert await engine.estimate_size(HASH_SPACE // 2, HASH_SPACE) == pytest.approx(
-        (in_range, 100 * in_range), rel=error
-    )
+    sizes = [len(key + (content or b"")) for key, content in values.items() if hash_of(key) >= HASH_SPACE // 2]
+    assert await engine.estimate_size(HASH_SPACE // 2, HASH_SPACE) == pytest.approx((len(sizes), sum(sizes)), rel=error)
 
 
 @pytest.mark.parametrize("rows_max", [1, 2, 5, 100])

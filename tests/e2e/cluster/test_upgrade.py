@@ -4,7 +4,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -30,6 +30,32 @@ def test_rolling_upgrade_from_the_previous_release_and_its_rollback_keep_all_dat
         for name in (*cluster.names, "n1"):
             cluster.switch_release(name)
             assert read_every_kind(cluster, name) == before
+
+
+@pytest.mark.extended
+def test_patches_are_refused_beside_the_previous_release_and_survive_a_rollback(tmp_path: Path) -> None:
+    with MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore") as cluster:
+        cluster.switch_release("n1")
+        for node in ("n1", "n2"):
+            with kvstore.connect(cluster.url(node), timeout=2) as client:
+                for send in (client.patch, lambda *patch: client.txn([kvstore.Patch(*patch)])):
+                    with pytest.raises(kvstore.KvstoreError, match=r"still run 0.7.0|an older release"):
+                        send("doc", {"early": 1})
+        for name in ("n2", "n3"):
+            cluster.switch_release(name)
+        with kvstore.connect(cluster.url("n1")) as client:
+
+            def is_accepted() -> bool:
+                with suppress(kvstore.Unavailable):
+                    return bool(client.patch("doc", {"weak": 1}, consistency="weak"))
+                return False
+
+            wait_until(is_accepted, "n1 to learn that all members are upgraded")
+            client.patch("doc", {"strong": 1})
+        for name in cluster.names:
+            cluster.switch_release(name)
+        with kvstore.connect(cluster.url("n1")) as client:
+            assert client.get_json("doc") == {"weak": 1, "strong": 1}
 
 
 @pytest.mark.extended

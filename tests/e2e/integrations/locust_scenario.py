@@ -73,6 +73,8 @@ class EveryCall(KvstoreUser):
         client.compare_and_set("k", "1", "2")
         client.append("log", "x", consistency="weak")
         expect("update strong", "incr strong", "compare_and_set strong", "append weak")
+        client.patch(f"document/{id(self)}", {"a": 1}, consistency="weak")
+        expect("patch weak")
         client.getset("k", "3")
         client.touch("k", 600)
         client.get_and_touch("k", 600)

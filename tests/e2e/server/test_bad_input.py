@@ -98,7 +98,7 @@ VERSION = '"0000000000000001"'
         ("GET", "/v1/kv/absent", {}, 404, "not-found"),
         ("GET", "/v2/kv/k", {}, 404, "not-found"),
         ("POST", "/v1/kv/k", {}, 405, "method-not-allowed"),
-        ("PATCH", "/v1/kv/k", {}, 405, "method-not-allowed"),
+        ("PATCH", "/v1/kv/k", {}, 415, "unsupported-media-type"),
         ("FOO", "/v1/kv/k", {}, 405, "method-not-allowed"),
         ("DELETE", "/v1/batch", {}, 405, "method-not-allowed"),
         ("PUT", "/v1/kv/k", {"Accept": "image/png"}, 406, "not-acceptable"),

@@ -73,7 +73,7 @@ async def write_and_query(directory: Path) -> None:
     tombstones = sorted(key for key, state in states.items() if state is TOMBSTONE)
     assert [row.key for row in (await engine.rows(0, HASH_SPACE, None, 99)).rows] == sorted(states, key=hash_of)[:99]
     assert sorted(await engine.purgeable([(0, HASH_SPACE)], 5, 0)) == tombstones
-    assert (await engine.estimate_size(0, HASH_SPACE))[0] == pytest.approx(len(states) - len(tombstones), rel=0.05)
+    assert (await engine.estimate_size(0, HASH_SPACE))[0] == pytest.approx(len(states), rel=0.05)
     assert (await engine.scrub(0, 2 * len(states))).corrupt == []
     await engine.close()
 

@@ -5,8 +5,8 @@ import re
 from dataclasses import dataclass, replace
 from typing import Any
 
+from tests.specification.model.merge_patch import merge_patch
 from tests.specification.model.state import BYTES, Change, Commit, Refused, Registration, Timeline, Version
-from tests.support.merge_patches import merge_patch
 
 PERMISSIONS = {
     **dict.fromkeys(("get", "compare"), ("read",)),

@@ -5,12 +5,13 @@ from dataclasses import replace
 
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
+from tests.specification.model.merge_patch import merge_patch
 from tests.specification.model.state import Refused
 from tests.specification.rules.operations import arguments, draw_condition
 from tests.specification.rules.outages import DETECTION_S, HEALING_S, ORDERED_S
 from tests.specification.rules.writes import DELIVERY_S, WriteRules
 from tests.specification.world import KEYS
-from tests.support.merge_patches import draw_object, merge_patch
+from tests.support.merge_patches import draw_object
 
 
 def _text(document):

@@ -62,7 +62,7 @@ def test_every_option_has_an_environment_variable_except_the_listed_ones() -> No
     for flag in ("--consistency", "-r", "-w", "--writes-need"):  # the defaults of requests must not become a policy
         without_variable -= {f"policy set {flag}", f"policy update {flag}"}
     without_variable.discard("trace --write")  # a variable must not turn a read into a write
-    without_variable -= {"incr --consistency", "append --consistency"}  # a default must not weaken them
+    without_variable -= {f"{name} --consistency" for name in ("incr", "append", "patch")}  # no default may weaken them
     without_variable -= {"get --max-staleness", "exists --max-staleness"}  # a variable must not make reads stale
     for command in ("policy set", "policy update", "token create"):
         without_variable.remove(f"{command} --literal")  # a variable must not turn off the check of prefixes

@@ -56,7 +56,7 @@ WRONG_TYPES: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "key is a number": ("Invalid key: it must be a str", lambda db: db.put(7, "v")),
     "key is None": ("Invalid key: it must be a str", lambda db: db.delete(None)),
     "key in a batch": ("Invalid key: it must be a str", lambda db: db.batch([Put("a", "v"), Get(5)])),
-    "operation is a tuple": ("a Put, Get, Delete, Incr or Append", lambda db: db.batch([("put", "k", "v")])),
+    "operation is a tuple": ("a Put, Get, Delete, Incr, Append or Patch", lambda db: db.batch([("put", "k", "v")])),
     "prefix": ("Invalid prefix: it must be a str", lambda db: list(db.list([5]))),
     "after": ("Invalid after: it must be a str", lambda db: list(db.list(after=[5]))),
     "limit": ("limit: it must be a whole number", lambda db: list(db.list(limit="5"))),

@@ -31,6 +31,7 @@ def test_every_public_error_class_has_the_expected_exit_code() -> None:
         "NotFound": 4,
         "NotANumber": 4,
         "OutOfRange": 4,
+        "NotAnObject": 4,
         "Fenced": 4,
         "LockHeld": 4,
         "LockLost": 4,

@@ -20,7 +20,8 @@ from kvstore.cluster.model.patches import (
 )
 from kvstore.storage.ballot import EPOCH_MS, ballot_of
 from kvstore.storage.record import Record
-from tests.support.merge_patches import draw_object, merge_patch
+from tests.specification.model.merge_patch import merge_patch
+from tests.support.merge_patches import draw_object
 
 RFC_EXAMPLES = [  # RFC 7396, appendix A
     ('{"a":"b"}', '{"a":"c"}', '{"a":"c"}'),
@@ -196,3 +197,12 @@ def test_any_other_write_clears_the_marks_and_beats_earlier_patches():
     replaced = apply(deliver(ABSENT, 5, True, {"a": 1}), AtomicOperation(SetAction(b"{}", keeps_ttl=True)))
     assert not replaced.marks
     assert deliver(replaced, 6, True, {"b": 1}).value == b"{}"
+
+
+def test_late_put_that_would_make_the_document_too_large_is_dropped_for_good():
+    half = "x" * (DOCUMENT_BYTES_MAX // 2)
+    patched = deliver(stored(b'{"old":1}'), 5, True, {"later": half})
+    record = deliver(patched, 3, False, {"earlier": half})
+    assert record.value == patched.value
+    shrunk = deliver(record, 6, True, {"later": None})
+    assert deliver(shrunk, 3, False, {"earlier": half}).value == b'{"old":1}'

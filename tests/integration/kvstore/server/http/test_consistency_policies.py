@@ -37,6 +37,7 @@ def operations(op: str, **fields: Any) -> dict[str, Any]:
     return {"json": {"operations": [{"op": op, "key": "p/k", **fields}]}}
 
 
+PATCH = {"data": b"{}", "headers": {"Content-Type": "application/merge-patch+json"}}
 WRITES = (
     Write("PUT", paths.KEYS, options={"data": b"2"}),
     Write("PUT", paths.KEYS, options={"data": b"2", "chunked": True}),  # It cannot take the fast path.
@@ -44,6 +45,8 @@ WRITES = (
     Write("PUT", paths.KEYS, "p/k?keep-ttl=true", {"data": b"2"}, may_be_weak=False),
     Write("PUT", paths.KEYS, options={"data": b"2", "headers": {"If-Match": "*"}}, may_be_weak=False),
     Write("DELETE", paths.KEYS),
+    Write("PATCH", paths.KEYS, "p/doc?", PATCH),
+    Write("PATCH", paths.KEYS, "p/doc?return-document=true", PATCH, may_be_weak=False),
     Write("POST", "/v1/incr/"),
     Write("POST", "/v1/incr/", "p/k?max=9", may_be_weak=False),
     Write("POST", "/v1/append/", options={"data": b"2"}),

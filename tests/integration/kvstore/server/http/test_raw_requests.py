@@ -156,9 +156,9 @@ async def test_reason_for_a_parse_error_is_in_the_response_and_the_log(
 @pytest.mark.parametrize(
     ("line", "status", "allow"),
     [
-        (b"FOO /v1/kv/a", 405, b"GET, HEAD, PUT, DELETE"),
-        (b"get /v1/kv/a?consistency=weak", 405, b"GET, HEAD, PUT, DELETE"),
-        (b"GETX /v1/kv/a", 405, b"GET, HEAD, PUT, DELETE"),
+        (b"FOO /v1/kv/a", 405, b"GET, HEAD, PUT, DELETE, PATCH"),
+        (b"get /v1/kv/a?consistency=weak", 405, b"GET, HEAD, PUT, DELETE, PATCH"),
+        (b"GETX /v1/kv/a", 405, b"GET, HEAD, PUT, DELETE, PATCH"),
         (b"FOO /v1/batch", 405, b"POST"),
         (b"FOO /livez", 405, b"GET, HEAD"),
         (b"FOO /nowhere", 404, b""),
@@ -175,11 +175,11 @@ async def test_unknown_method_returns_405(node: HttpNode, line: bytes, status: i
     assert b"Connection: close" in response
 
 
-@pytest.mark.parametrize("method", [b"TRACE", b"PATCH", b"POST", b"OPTIONS", b"PROPFIND"])
+@pytest.mark.parametrize("method", [b"TRACE", b"POST", b"OPTIONS", b"PROPFIND"])
 async def test_unsupported_method_returns_405_with_the_allowed_methods(node: HttpNode, method: bytes) -> None:
     response = await exchange(node.port, method + b" /v1/kv/k HTTP/1.1\r\n" + HOST + CLOSE + b"\r\n")
     assert status_of(response) == 405
-    assert b"\r\nAllow: GET, HEAD, PUT, DELETE\r\n" in response
+    assert b"\r\nAllow: GET, HEAD, PUT, DELETE, PATCH\r\n" in response
     assert b'\r\nKV-Receipt: n=1, acks=0, replicas="", coordinator="n1", epoch=1\r\n' in response
 
 
