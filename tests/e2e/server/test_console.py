@@ -136,6 +136,8 @@ def test_keys_that_are_not_valid_url_paths_are_created_and_deleted(page: Page, c
         page.get_by_label("Key", exact=True).fill(key)
         page.get_by_label("Value").fill(f"value of {key}")
         click(page, "Save")
+        if key.endswith("/"):
+            click(page, "Create the key")
         expect(page.locator("pre")).to_have_text(f"value of {key}")
         assert stored(cluster, key).body.decode() == f"value of {key}"
         click(page, "Delete")
@@ -242,11 +244,11 @@ def test_folder_is_deleted_only_after_a_confirmation(page: Page, cluster: Proxie
     expect(page.locator("form button")).to_have_text(["Search", "New key"])
     page.goto("/ui#keys?" + urlencode({"prefix": folder}))
     click(page, "Delete folder")
-    expect(card(page, "Delete 3 keys?")).to_contain_text(folder)
-    expect(card(page, "Delete 3 keys?")).to_contain_text("This folder has no history")
+    expect(page.get_by_role("alertdialog", name="Delete 3 keys?")).to_contain_text(folder)
+    expect(page.get_by_role("alertdialog", name="Delete 3 keys?")).to_contain_text("This folder has no history")
     click(page, "Cancel")
     click(page, "Delete folder")
-    expect(card(page, "Delete 3 keys?")).to_be_focused()
+    expect(page.get_by_role("alertdialog").get_by_role("button", name="Cancel")).to_be_focused()
     page.context.set_offline(True)
     click(page, "Delete 3 keys")
     expect(page.get_by_role("alert")).to_contain_text("Connection failed")
@@ -285,13 +287,15 @@ def test_folder_lists_its_changes_and_says_before_a_delete_whether_it_has_histor
     assert page.locator("main img").count() == 0
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     click(page, "Delete folder")
-    expect(card(page, "Delete 2 keys?")).to_contain_text("History is off for some or all keys")
+    expect(page.get_by_role("alertdialog", name="Delete 2 keys?")).to_contain_text(
+        "History is off for some or all keys"
+    )
     click(page, "Cancel")
     follow(page, "kept/")
     expect(changes.locator("td a").last).to_have_text("a")
     expect(changes).not_to_contain_text("Changes may be missing")
     click(page, "Delete folder")
-    expect(card(page, "Delete 1 key?")).to_contain_text("This folder has history")
+    expect(page.get_by_role("alertdialog", name="Delete 1 key?")).to_contain_text("This folder has history")
     click(page, "Cancel")
 
     writes = [{"op": "put", "key": f"shop/kept/{number}", "value": ""} for number in range(50)]

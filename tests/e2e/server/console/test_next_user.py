@@ -55,8 +55,8 @@ def test_open_dialog_does_not_delay_the_sign_out(page: Page, cluster: ClusterHar
     follow(page, "Tokens")
     page.get_by_label("Pause").check()
     click(page, "New token")
-    page.get_by_label("Name").fill("not valid")
-    page.get_by_label("Permissions").fill("admin:dialog/")
+    page.get_by_label("Name", exact=True).fill("not valid")
+    page.get_by_label("Permissions", exact=True).fill("admin:dialog/")
     click(page, "Create token")
     expect(page.get_by_role("alert")).to_contain_text("Create token failed")
     assert call_as_root(cluster, "DELETE", "/v1/tokens/in-dialog").status < 300

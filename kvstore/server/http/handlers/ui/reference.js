@@ -17,6 +17,7 @@ export function referencePage() {
     content.replaceChildren(reference ? withBaseUrl(reference) : failure);
   };
   request.open("GET", `${baseUrl}/`);
+  request.overrideMimeType("text/html"); // A proxy's error without a type would be parsed as XML.
   request.setRequestHeader("Accept", "text/html");
   for (const header of Object.entries(requestHeaders())) request.setRequestHeader(...header);
   request.send();
