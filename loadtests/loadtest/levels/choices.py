@@ -5,7 +5,6 @@ from dataclasses import dataclass
 from typing import Literal
 
 from kvstore.api.parsers.durations import duration_text
-from kvstore.cluster.model.consistency import Level, quorum_size
 from kvstore.values import Consistency, Count
 
 GUARANTEES = {
@@ -83,7 +82,11 @@ def choices_for(n: int) -> list[Choice]:
 
 def requested_choices(n: int, quorums: Iterable[tuple[Count, Count]]) -> list[Choice]:
     """Return a weak choice for each pair of W and R. Raises ValueError if a number does not fit `n` replicas."""
-    return [Choice("weak", quorum_size(Level.WEAK, n, w), quorum_size(Level.WEAK, n, r), n) for w, r in quorums]
+    named = {"one": 1, "quorum": n // 2 + 1, "all": n}
+    pairs = [[named[count] if isinstance(count, str) else count for count in pair] for pair in quorums]
+    if (highest := max(map(max, pairs), default=0)) > n:
+        raise ValueError(f"Quorum too large: r or w is {highest}, but each key has {n} replicas. Use {n} or fewer")
+    return [Choice("weak", w, r, n) for w, r in pairs]
 
 
 def session_and_bounded_choices(n: int, bound_s: float) -> list[Choice]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvstore.loadtest.levels.choices import Choice, choices_for, session_and_bounded_choices
+from kvstore.loadtest.levels.choices import Choice, choices_for, requested_choices, session_and_bounded_choices
 from kvstore.loadtest.levels.members import Members
 from kvstore.loadtest.levels.recommendation import recommend
 from kvstore.loadtest.levels.result import Staleness, summarize
@@ -76,3 +76,12 @@ def test_recommendation_is_the_fastest_choice_with_a_guarantee(reads, latency_ms
     assert (found.latency_ms, found.strong_latency_ms) == (latency_ms, 60)
     assert found.command == f"kvstore policy update --consistency {options} 'my app/'"
     assert cost in found.cost
+
+
+def test_requested_quorums_become_weak_choices_if_they_fit():
+    assert [choice.name for choice in requested_choices(5, [("quorum", 2), (4, "all")])] == [
+        "weak w=3 r=2",
+        "weak w=4 r=5",
+    ]
+    with pytest.raises(ValueError, match="r or w is 4, but each key has 3 replicas"):
+        requested_choices(3, [(1, 4)])
