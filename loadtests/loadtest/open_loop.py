@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partialmethod
 from typing import Any
 
 import gevent
@@ -81,12 +82,20 @@ class _Sender:
 
 
 _wait_for_wait_time = TaskSet.wait
+_execute_next_task = TaskSet.execute_next_task
 
 
 def _wait_like_the_user(task_set: TaskSet) -> None:
     """Replace the `wait_time` of a TaskSet with that of its user, which waits for a turn."""
     vars(task_set)["wait_time"] = task_set.user.wait_time
     _wait_for_wait_time(task_set)
+
+
+def _run_task_in_turn(task_set: TaskSet, loop: OpenLoop) -> None:
+    """Wait for a turn even where Locust skips the wait between tasks, as it does after `interrupt()`."""
+    if loop.has_used_turn():
+        task_set.wait()
+    _execute_next_task(task_set)
 
 
 class OpenLoop:
@@ -96,6 +105,7 @@ class OpenLoop:
         self._fire = environment.events.request.fire
         vars(environment.events.request)["fire"] = self._record  # A listener could not change the latency.
         TaskSet.wait = _wait_like_the_user  # type: ignore[method-assign]
+        TaskSet.execute_next_task = partialmethod(_run_task_in_turn, self)  # type: ignore[method-assign, assignment]
         self._is_sending = False
         self._senders: dict[Any, _Sender] = {}
         """The users by their greenlets."""
@@ -123,6 +133,11 @@ class OpenLoop:
         self._wait_for_responses()
         gevent.killall([greenlet for greenlet, sender in self._senders.items() if sender in self._busy], block=False)
         self._wait_for_responses()  # The links of the killed users count their requests.
+
+    def has_used_turn(self) -> bool:
+        """Return True if the running user has made a request since it was last woken."""
+        sender = self._senders.get(gevent.getcurrent())
+        return sender is not None and sender.requests > 0
 
     def stop(self) -> None:
         """Make run() send nothing more, and count the overdue requests as not sent."""

@@ -1,6 +1,7 @@
 """The `status` command, which shows the members of the cluster and warns about problems."""
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from operator import itemgetter
@@ -178,6 +179,7 @@ def _endpoint_warnings(
     discovered: DiscoveredNodes, newest: ClusterOverview, candidates: Mapping[str, Row], seen_by_peers: Container[str]
 ) -> Iterator[str]:
     """Yield what only this client can know about its endpoints. `candidates` has the nodes that wait to join."""
+    unreachable: defaultdict[str, list[str]] = defaultdict(list)
     for failure in discovered.failures:
         if failure.is_permission_denied:
             yield f"{failure.address} denied access: {failure.reason}"
@@ -187,7 +189,9 @@ def _endpoint_warnings(
                 f"This client cannot query it at {failure.address}: {failure.reason}"
             )
         else:
-            yield f"{failure.address} is unreachable: {failure.reason}"
+            unreachable[failure.reason].append(failure.address)
+    for reason, addresses in unreachable.items():
+        yield f"{', '.join(addresses)} {'is' if len(addresses) == 1 else 'are'} unreachable: {reason}"
     for status in discovered.statuses:
         if status.overview.node not in candidates and not status.overview.is_member_according_to(newest):
             yield f"{status.overview.node} ({status.address}) is not a member; ready: {status.readiness}"

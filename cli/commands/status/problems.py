@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from msgspec.structs import replace
 
 from kvstore.api.paths import CLUSTER, COPY_MARKS, POLICIES
 from kvstore.cli.common.admin.client import DiscoveredNodes, NodeStatus
@@ -49,8 +48,7 @@ def print_problems(problems: Iterable[StoreProblem]) -> None:
         counts[problem.title] += problem.prefix is not None or problem.token is not None
         if counts[problem.title] <= LINES_PER_KIND_MAX:
             names = ", ".join(str(other.member) for other in others)
-            cause = f"{problem.cause.rstrip('.')}. The same applies to {names}." if others else problem.cause
-            note(as_text(replace(problem, cause=cause)))
+            note(f"{as_text(problem)} The same applies to {names}." if others else as_text(problem))
     for title, count in counts.items():
         if count > LINES_PER_KIND_MAX:
             note(f"{title}: {count - LINES_PER_KIND_MAX} more. `kvstore status -o json` lists them all.")

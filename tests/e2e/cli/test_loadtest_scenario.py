@@ -137,6 +137,16 @@ class Shopper(KvstoreUser):
         def look(self):
             self.client.get("a")
 """
+INTERRUPT_BESIDE_WRITERS = """
+            self.interrupt()
+
+class Writer(KvstoreUser):
+    weight = 9
+
+    @task
+    def write(self):
+        self.client.put("b", "1")
+"""
 HALF_EMPTY = """
 class Shopper(KvstoreUser):
     @task
@@ -175,3 +185,11 @@ def test_scenario_that_sets_an_exit_code_fails(tmp_path):
     listener = "events.quitting.add_listener(lambda environment, **_: setattr(environment, 'process_exit_code', 3))"
     result = run_source(tmp_path, HALF_EMPTY + listener, "--users=1")
     assert (result.code, b"the scenario set the exit code 3" in result.out) == (1, True), result.out.decode()
+
+
+@pytest.mark.extended
+@pytest.mark.alone
+def test_task_set_that_interrupts_itself_leaves_other_users_their_share(tmp_path):
+    run_source(tmp_path, TASK_SET + INTERRUPT_BESIDE_WRITERS, "--rate=50")
+    sent = {name.split()[0]: row["measured"]["requests"] for name, row in rows(tmp_path / "report").items()}
+    assert sent["get"] < sent["put"] / 2, sent

@@ -1,9 +1,10 @@
 """Tests of the warnings and summaries that `kvstore status` prints."""
 
 from kvstore.cli.commands.status.command import describe_sync
+from kvstore.cli.commands.status.problems import print_problems
 from kvstore.cli.common.admin.overview import ConvergenceOverview
 from kvstore.server.problems.kinds import as_text
-from kvstore.server.problems.members import cluster_problems, local_problems
+from kvstore.server.problems.members import cluster_problems, local_problems, not_ready
 from tests.unit.cli.overviews import overview_json
 
 
@@ -47,3 +48,11 @@ def test_member_that_is_down_is_not_also_listed_with_its_last_known_health() -> 
     overview = overview_json("n1")
     overview["members"][2] |= {"state": "down", "unfit": ["it is stopping"]}
     assert [problem.kind for problem in cluster_problems(overview)] == ["member-down"]
+
+
+def test_reason_that_several_members_share_is_printed_once(capsys) -> None:
+    reasons = {"n1": "its disk is full", "n2": "it is recovering", "n3": "its disk is full", "n4": "its disk is full"}
+    print_problems(not_ready(name, reason) for name, reason in reasons.items())
+    text = capsys.readouterr().err
+    assert (text.count("its disk is full"), text.count("it is recovering")) == (1, 1)
+    assert text.count("The same applies to") == text.count("The same applies to n3, n4.") == 1

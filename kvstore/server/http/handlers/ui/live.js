@@ -28,7 +28,7 @@ export function live(subject, read, { draw = (content) => content, isMinor = fal
     const last = problem.fields?.removed ? null : region.querySelector(":scope > [data-key]");
     last?.classList.add("stale");
     const title = `${subject}: unavailable`;
-    return [isMinor ? note(`${title}.`) : card("bad", title, p(problem.message)), last].filter(Boolean);
+    return [isMinor ? note(`${title}. This page keeps trying, and names the cause at its top.`) : card("bad", title, p(problem.message)), last].filter(Boolean);
   };
   region.redraw = () => {
     const fresh = keyed("content", h("div", { className: failure ? "stale" : "" }, draw(data)));
