@@ -62,8 +62,7 @@ class RequestIds:
         self._clock = SystemClock()
         self._samples: dict[str, _ClockSample] = {}
         self._without_ids: set[str] = set()
-        """The endpoints that do not support request ids, as shown by a last response without the cluster time header.
-        """
+        """The endpoints whose last response had no time. A node omits it while a wrong clock would spoil the ids."""
         self._loop_series = RequestIdSeries()
         """The series that all writes on the event loop share."""
         self._free_series: list[RequestIdSeries] = []
@@ -86,11 +85,11 @@ class RequestIds:
             )
 
     def supports_request_ids(self, endpoint: str) -> bool:
-        """Return True if this endpoint's last response came from a node whose cluster supports request ids."""
+        """Return True if this endpoint has reported its time, and has not omitted it since."""
         return endpoint in self._samples
 
     def needs_time(self, endpoint: str) -> bool:
-        """Return True if the node may support request ids, but its clock is not known or was read too long ago."""
+        """Return True if the node may report its time, but its clock is not known or was read too long ago."""
         return endpoint not in self._without_ids and self.node_ms(endpoint) is None
 
     def node_ms(self, endpoint: str) -> int | None:
@@ -102,7 +101,7 @@ class RequestIds:
         return None if passed_s > VALID_S or has_slept else sample.node_ms + int(passed_s * 1000)
 
     def issue(self, endpoint: str) -> IssuedRequestId | None:
-        """Return a new request id, or None if the node's clock or its support for request ids is not known yet."""
+        """Return a new request id, or None if the node's clock is not known."""
         if (now_ms := self.node_ms(endpoint)) is None:
             return None
         is_blocking = waits.is_blocking()
