@@ -80,14 +80,11 @@ def test_commands_for_quorums_print_what_the_page_shows(tmp_path: Path) -> None:
 def test_every_expected_section_has_a_python_example() -> None:
     topics = {heading for path in PAGES for heading, _, _ in python_blocks(path)}
     assert topics == {
-        "Read flags from memory", "Invalid values", "Change several keys together",
-        "Bound the age", "React to changes", "Mirrors with asyncio",
-        "Read and write", "Use asyncio", "Conditional writes", "Work with many keys", "Handle errors",
-        "Open a file", "Atomic operations", "Transactions", "Retry a write safely", "Sessions", "Locks",
-        "Losing a lock", "Semaphores", "Elections", "Votes", "Watch from Python", "Strong", "Weak", "Eventual",
-        "JSON values", "Register a key", "History from Python", "Bounded staleness", "R, W and N",
-        "Namespaces",
-        "Start during an outage",
+        "Read flags from memory", "Change several keys together", "Bound the age", "React to changes",
+        "Start during an outage", "Read and write", "Use asyncio", "Conditional writes", "Work with many keys",
+        "JSON values", "Register a key", "Namespaces", "Open a file", "Atomic operations", "Transactions",
+        "Retry a write safely", "Sessions", "Hold a lock", "Take two locks", "Elections", "Votes",
+        "Watch from Python", "History from Python",
     }  # fmt: skip
 
 
