@@ -3,7 +3,7 @@
 //	go run examples/locked_counter.go [INCREMENTS [LEASE_SECONDS]]
 //
 // KVSTORE_ENDPOINTS lists the nodes' URLs, separated by commas, and KVSTORE_TOKEN is the access token, if any.
-// Copy Client into your program. docs/guides/http.md explains its rules.
+// Copy Client into your program. docs/guides/http.md and locks.md explain its rules.
 package main
 
 import (

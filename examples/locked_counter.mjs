@@ -4,7 +4,7 @@
 //
 // It needs Node.js 26 or newer.
 // KVSTORE_ENDPOINTS lists the nodes' URLs, separated by commas, and KVSTORE_TOKEN is the access token, if any.
-// Copy request() and withLock() into your program. docs/guides/http.md explains their rules.
+// Copy request() and withLock() into your program. docs/guides/http.md and locks.md explain their rules.
 
 import { randomUUIDv7 } from "node:crypto";
 import { hostname } from "node:os";

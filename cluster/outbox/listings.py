@@ -1,4 +1,4 @@
-"""Makes the listings and counts of clients follow the weak increments and appends that this node has taken.
+"""Makes the listings and counts of clients follow the weak changes that this node has taken.
 
 A key in the outbox gets a read of its own. A weak read returns its estimate, and a strong one waits for its delivery.
 A key with a minimum version gets such a read too, because the replica that is listed may lack it.

@@ -11,7 +11,7 @@ _EFFECTS_OF_ABSENCE = (Kind.PURGE_BLOCKED, Kind.UNREPLICATED_WRITES, Kind.KEYS_U
 _OUTAGES = (Kind.NO_QUORUM, Kind.KEYS_WITHOUT_MAJORITY)
 """The kinds that can be the main problem of an outage, beginning with the one that says most about it."""
 _EFFECTS_OF_NO_QUORUM = (*_EFFECTS_OF_ABSENCE, *_OUTAGES, Kind.MEMBER_DOWN, Kind.REQUESTS_FAIL, Kind.OUTBOX_FULL)
-_NAMED_BY_CAUSE = (Kind.LINK_BROKEN, Kind.WAITING_TO_JOIN, Kind.REMOVED_NODE)
+_NAMED_BY_CAUSE = (Kind.LINK_BROKEN, Kind.WAITING_TO_JOIN, Kind.STOPPABLE_NODE)
 """These kinds can occur several times, and only their cause says which nodes they concern."""
 
 

@@ -237,7 +237,7 @@ class Kind(Enum):
     )
     SHARED_MACHINE = _Traits(WARNING, "Replicas share a machine", page="placement")
     WAITING_TO_JOIN = _Traits(INFO, "New node", page="placement")
-    REMOVED_NODE = _Traits(INFO, "Removed, and can be stopped", page="placement")
+    STOPPABLE_NODE = _Traits(INFO, "Removed, and can be stopped", page="placement")
     REBALANCING = _Traits(
         INFO, "Rebalancing", "Keep all members running until the membership change has ended.", page="placement"
     )

@@ -80,7 +80,7 @@ def _member_problems(overview: members.Overview, facts: ClusterFacts) -> Iterato
 
 
 def _is_admission(problem: StoreProblem) -> bool:
-    return problem.kind in (Kind.WAITING_TO_JOIN.label, Kind.REMOVED_NODE.label)
+    return problem.kind in (Kind.WAITING_TO_JOIN.label, Kind.STOPPABLE_NODE.label)
 
 
 def _performance_problems(overview: members.Overview, facts: ClusterFacts) -> Iterator[StoreProblem]:

@@ -52,7 +52,7 @@ def local_problems(overview: Overview) -> Iterator[StoreProblem]:
         node = f"{candidate['name']} ({candidate['peer']})"
         if candidate.get("was_removed"):
             cause = f"{node} was removed from the cluster, and can be stopped."
-            yield Kind.REMOVED_NODE.problem(cause, _admission_advice(overview, candidate))
+            yield Kind.STOPPABLE_NODE.problem(cause, _admission_advice(overview, candidate))
         else:
             cause = f"{node} is waiting to join the cluster."
             yield Kind.WAITING_TO_JOIN.problem(cause, _admission_advice(overview, candidate))

@@ -25,7 +25,7 @@ _PAGE = resources.files(__package__).joinpath("page.html").read_text("utf-8")
 """The HTML template. Node and cluster names contain only a-z, 0-9, '.' and '-', so it inserts them unescaped."""
 _GUIDE_LINK = (
     "If you are new to this API, start with [the HTTP guide](../guides/http.md), which shows how to "
-    "[retry a request](../guides/http.md#retry-a-request) and [hold a lock](../guides/http.md#hold-a-lock)."
+    "[retry a request](../guides/http.md#retry-a-request) and [hold a lock](../guides/locks.md#hold-a-lock)."
 )
 """Only the Markdown page links to the guide, because nodes do not serve the manual."""
 CONTENT_SECURITY_POLICY = (

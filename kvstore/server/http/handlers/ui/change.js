@@ -25,7 +25,7 @@ async function stagedCard() {
 
 /** Show the current membership change or the result of the last one, and the nodes that are waiting to join. */
 export async function latestChange(caller) {
-  const waiting = (await fetchProblems()).filter(({ kind }) => ["waiting-to-join", "removed-node"].includes(kind));
+  const waiting = (await fetchProblems()).filter(({ kind }) => ["waiting-to-join", "stoppable-node"].includes(kind));
   const progress = isAdmin(caller) && (await get("/v1/cluster/progress"));
   const change = progress ? progress.state !== "none" && progressCard(progress) : await summaryCard();
   const admissions = waiting.map((problem) => p(problem.detail, " ", nextStep(problem)));
