@@ -148,7 +148,7 @@ def _site_refusals(before: Topology, change: MembershipChange) -> Iterator[str]:
     if 0 < len(without) < len(change.members):
         yield (
             f"Either all members or none must have a site, but {', '.join(without)} would have none. Stage a zone "
-            "such as east/rack1 for each with `kvstore cluster zone`"
+            "such as east/rack1 for each with `kvstore cluster zone`, or zones without a site for all others"
         )
     elif not without and len(change.placement[0]) < min(before.n, change.replicas):
         yield (

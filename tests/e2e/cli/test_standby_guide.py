@@ -23,7 +23,7 @@ GUIDE = (ROOT / "docs/guides/standby.md").read_text("utf-8")
 
 def commands(heading: str) -> list[str]:
     """Return the commands of each numbered step under a heading, or of the whole section if it has no steps."""
-    section = GUIDE.partition(f"\n### {heading}\n")[2].partition("\n##")[0]
+    section = GUIDE.partition(f"\n## {heading}\n")[2].partition("\n##")[0]
     steps = re.split(r"^\d+\. ", section, flags=re.MULTILINE)[1:] or [section]
     return [textwrap.dedent("".join(re.findall(r"```sh\n(.*?) *```", step, re.DOTALL))) for step in steps]
 

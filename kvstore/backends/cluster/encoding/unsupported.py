@@ -10,7 +10,7 @@ from kvstore.errors import KvstoreError, Unsupported
 NOT_YET_SUPPORTED = "not-yet-supported"
 """The error code of a node that has a feature, but cannot use it until it knows that all members have it."""
 _UNKNOWN_FIELD = re.compile(r"unknown field `(\w+)`")
-_UNKNOWN_OPERATION = re.compile(r"Invalid enum value '(\w+)' - at `?\$(?:\.operations\[\d+\])?\.op\b")
+_UNKNOWN_CHOICE = re.compile(r"Invalid enum value '(\w+)' - at `?\$(?:\.operations\[\d+\])?\.(?:op|r|w)\b")
 _UNKNOWN_PARAMETER = "does not accept this parameter"
 _COMMON_PARAMETERS = ("consistency", "r", "w", "ttl")
 """Every node knows these, so a node rejects one only if it does not fit the request."""
@@ -21,8 +21,8 @@ def unsupported_error(error: KvstoreError) -> Unsupported | None:
     parameter = error.fields.get("parameter")
     if "is_unknown_path" in error.fields or error.code == "method-not-allowed":
         feature = "route"
-    elif (error.code == "bad-json" and (unknown := _UNKNOWN_FIELD.search(error.detail))) or (
-        unknown := _UNKNOWN_OPERATION.search(error.detail)
+    elif unknown := _UNKNOWN_CHOICE.search(error.detail) or (
+        error.code == "bad-json" and _UNKNOWN_FIELD.search(error.detail)
     ):
         feature = unknown[1]
     elif parameter and parameter not in _COMMON_PARAMETERS and _UNKNOWN_PARAMETER in error.detail:
