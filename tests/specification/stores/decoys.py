@@ -8,7 +8,7 @@ from tests.specification.world import KEYS
 NAMESPACE = "né%41/a/"
 NEIGHBOURS = ("né%41/a", "né%41/a.", "né%41/a0", "néA/a/a")
 """The names on both sides of the namespace, and one that a second percent-decoding would reach."""
-AREAS_THAT_SEE_THE_PREFIX = ("history", "quotas", "everything")
+AREAS_THAT_SEE_THE_PREFIX = ("history", "quotas", "patch-quotas", "everything")
 """Their commands and quotas include the key that equals the prefix, so it cannot be a decoy there."""
 
 
