@@ -39,7 +39,7 @@ REPLICATION_MS_MIN = 2.0
 REPLICATION_MS_MAX = 2000.0
 """The calibration stops waiting for a write after this time, because the nodes may be partitioned."""
 CALIBRATION_WRITES = 6
-"""The writes at each node. They must include a deferred write, which takes several round trips to spread."""
+"""The writes at each node. Every other one follows a strong write, so it is deferred and takes longest to spread."""
 POLL_INTERVAL_S = 0.001
 
 
@@ -164,6 +164,8 @@ class Measurement:
                     if self._is_stopping:
                         return
                     key = f"{self._prefix}calibration/{writer}/{number}"
+                    if number % 2:
+                        await user.clients[writer].put(key, "earlier", consistency="strong")
                     times_ms.append(await _invisible_ms(user.clients[writer], user.clients[reader], key))
 
         await asyncio.gather(*starmap(time_pair, _ring(list(user.clients))))
@@ -248,11 +250,12 @@ def _ring(names: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 
 async def _invisible_ms(writer: AsyncClient, reader: AsyncClient, key: str) -> float:
-    """Write a new key, and return the time from the acknowledgement to the start of the first read that finds it."""
+    """Write a key, and return the time from the acknowledgement to the start of the first read that sees the write."""
     await writer.put(key, "", consistency="weak", w=1)
     acknowledged_s = time.perf_counter()
     while (waited_ms := 1000 * (time.perf_counter() - acknowledged_s)) < REPLICATION_MS_MAX:
-        if await reader.get(key, consistency="weak", r=1) is not None:
+        found = await reader.get(key, consistency="weak", r=1)
+        if found is not None and found.value == b"":
             break
         await asyncio.sleep(POLL_INTERVAL_S)
     return waited_ms

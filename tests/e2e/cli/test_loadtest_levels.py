@@ -47,14 +47,14 @@ def test_choices_differ_between_distant_nodes_found_from_one_endpoint(tmp_path):
     with ProxiedCluster(tmp_path) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as client:
         client.put("load/mine", "kept")
         cluster.change(permutations(cluster.names, 2), delay_s=DELAY_MS / 1000)
-        run = Cli([cluster.url("n1")])(*levels(tmp_path, "3"), "--users", "30", "-o", "json")
+        run = Cli([cluster.url("n1")])(*levels(tmp_path, "6"), "--users", "30", "-o", "json")
         assert run.code == 0, (run.out, run.err)
         assert [entry.key for entry in client.list("", consistency="weak", r="all")] == ["load/mine"]
     result, choices = saved(tmp_path)
     assert run.json() == result
     assert (result["nodes"], result["same_node_reads"]) == (["n1", "n2", "n3"], 0)
     assert result["delays_ms"][0] == 0
-    assert result["delays_ms"][-1] > DELAY_MS
+    assert result["replication_ms"] > 2 * DELAY_MS, "the calibration has missed the deferred writes"
     assert {
         name: (choice["guarantee"], choice["write_failures_tolerated"], choice["read_failures_tolerated"])
         for name, choice in choices.items()
