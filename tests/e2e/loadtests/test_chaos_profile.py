@@ -11,10 +11,11 @@ from kvstore.loadtest.verdict import LoadTestExitCode
 from tests.e2e.loadtests.locust_process import run_load_test
 from tests.support.ports import PortBlock
 
-pytestmark = pytest.mark.cluster
+# On a busy machine, so many operations of the consistency check time out that it is undecided.
+pytestmark = [pytest.mark.cluster, pytest.mark.alone]
 
 LENIENT_THRESHOLDS = '[any]\nfailures_max = 0.5\n[requests."GET /v1/kv [strong]"]\nrequests_min = 1\n'
-"""Thresholds without latency limits, so that other tests on the same machine cannot make this one fail."""
+"""Thresholds without latency limits, so that a slow machine cannot make this test fail."""
 
 
 def test_guarantees_hold_while_nodes_are_killed_and_the_report_lists_each_consistency_level(tmp_path: Path) -> None:
