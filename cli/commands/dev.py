@@ -40,7 +40,6 @@ from kvstore.tools.local.cluster import (
     LocalCluster,
     NodeExited,
 )
-from kvstore.tools.local.links import LinkProxies, proxy_addresses
 from kvstore.tools.local.node_process import NodePlan, NodeProcess
 
 CLUSTER_FILE = "cluster.json"
@@ -198,6 +197,8 @@ async def _run_apart(
     layout: Layout, plans: list[NodePlan], rtt_s: float, data_dir: Path, restart_after_s: float | None
 ) -> ExitCode:
     """Run the cluster behind proxies that delay the messages between its sites."""
+    from kvstore.tools.local.links import LinkProxies, proxy_addresses  # noqa: PLC0415 - `--help` starts faster
+
     addresses = proxy_addresses(layout)
     links = LinkProxies(addresses)
     sites = layout.sites()
