@@ -407,7 +407,7 @@ MUTANTS = (
         "touch-supersedes-weak-write",
         "A touch keeps the version of the value whose TTL it renews.",
         "A touch brings back a value that a weak write has replaced.",
-        lambda: [patch("kvstore.cluster.model.operations.is_touch_only", lambda _: False)],
+        lambda: [patch("kvstore.cluster.model.operations.keeps_value_version", lambda _: False)],
         scenarios.SLOW_ANTI_ENTROPY,
         weak_races.touch_while_the_only_copy_is_away,
     ),
