@@ -104,8 +104,11 @@ def test_upgrade_and_rollback_with_tls_and_tokens_fail_no_call_and_repeat_no_wri
         for step, name in enumerate(cluster.names * 2):
             assert old_errors() == new_errors() == []
             cluster.switch_release(name)
-            for node in cluster.names:
-                assert overview(cluster, node)["protocol"] == 22
+            protocol = 23 if step == len(cluster.names) - 1 else 22  # Only then do all members run this release.
+            wait_until(
+                lambda wanted=protocol: all(overview(cluster, node)["protocol"] == wanted for node in cluster.names),
+                f"all nodes to use peer protocol {protocol}",
+            )
             for node in cluster.names:
                 for path, body in increments(f"{step}-{node}").items():
                     first = post(cluster, node, f"{step}-{node}", path, body)
