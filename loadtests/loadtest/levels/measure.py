@@ -250,7 +250,7 @@ def _ring(names: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 
 async def _invisible_ms(writer: AsyncClient, reader: AsyncClient, key: str) -> float:
-    """Write a key, and return the time from the acknowledgement to the start of the first read that sees the write."""
+    """Write an empty value, and return the time from the acknowledgement to the start of the first read of it."""
     await writer.put(key, "", consistency="weak", w=1)
     acknowledged_s = time.perf_counter()
     while (waited_ms := 1000 * (time.perf_counter() - acknowledged_s)) < REPLICATION_MS_MAX:
